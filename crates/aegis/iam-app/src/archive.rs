@@ -1,12 +1,18 @@
-//! Where the audit trail's records lie: the newest in the store, where they were written with their acts; all others in FlareDB's
-//! keyspace `iam`, which grows with its disks (decision 0062).
+//! Storage of audit records. The newest records are in Chainfire, where they were committed with their
+//! actions. Older ones are moved to FlareDB's keyspace `iam`, whose capacity grows with its disks (decision
+//! 0062).
 //!
 //! ```text
-//!   a block of 256 ── put into FlareDB ──> one transaction: its records leave the store, a pointer takes their place
+//!   block of 256 records ── copy to FlareDB ──> one Chainfire transaction replaces the records with a pointer
 //! ```
-//! Its name in FlareDB holds the hash of its last record. So a copy that is repeated writes the same, and a trail that goes on from a
-//! restored backup never writes over the history that was given up. Readers look at the store's records first and at the pointers then:
-//! a block that moves meanwhile is found.
+//!
+//! A block's keys in FlareDB contain the hash of its last record. A repeated copy therefore writes the same
+//! data, and a log that continues from a restored backup never overwrites the abandoned history. A crash
+//! between the copy and the transaction leaves the records in Chainfire, and the next sweep copies them
+//! again.
+//!
+//! Readers look for records in Chainfire first and for pointers second, so they find a block that is moved in
+//! between.
 
 use flaredb_client::{Pair, Raw};
 use iam_authn::trail::Hash;
@@ -14,33 +20,35 @@ use iam_authn::trail::Hash;
 use crate::store::records::{TRAIL, TRAIL_BLOCKS, TrailBlockRecord, VERSION, trail_record_key};
 use crate::store::{Commit, Store, StoreError, Stored};
 
-/// Records that are moved, and forgotten, together: those whose keys differ in the last two digits only.
+/// Number of records that are archived and expired together. Their keys differ only in the last two hex
+/// digits.
 pub(crate) const BLOCK: usize = 256;
-/// Most blocks that are moved at a time; the next sweep goes on.
+/// Maximum number of blocks that one sweep archives. The next sweep continues with the rest.
 const MAX_MOVED: usize = 256;
-/// Most bytes in one write to FlareDB.
+/// Maximum size of one write to FlareDB.
 const MAX_PUT_BYTES: usize = 1 << 20;
 
-/// The records, wherever they lie.
+/// Access to audit records, whether they are in Chainfire or in FlareDB.
 #[derive(Debug)]
 pub(crate) struct Archive {
     store: Store,
-    /// `None`: records stay in the store.
+    /// The FlareDB keyspace. If `None`, all records stay in Chainfire.
     database: Option<Raw>,
 }
 
-/// What the keys of a record's block begin with.
+/// Returns the key prefix that all records in the block of `record_key` share.
 fn block_prefix(record_key: &str) -> &str {
     record_key
         .get(..record_key.len().saturating_sub(2))
         .unwrap_or(record_key)
 }
 
+/// Returns the Chainfire key of the pointer to the block of `record_key`.
 fn pointer_key(record_key: &str) -> String {
     block_prefix(record_key).replacen(TRAIL, TRAIL_BLOCKS, 1)
 }
 
-/// What the keys of a block begin with in FlareDB; behind it stands the record's number.
+/// Returns the key prefix of a block in FlareDB. Each key continues with the record's number.
 fn folder(pointer: &TrailBlockRecord) -> String {
     format!("trail/{}/", pointer.last)
 }
@@ -54,6 +62,7 @@ impl Archive {
         self.database.as_ref().ok_or(StoreError::NoArchive)
     }
 
+    /// Reads the block that `pointer` refers to from FlareDB, and restores the records' Chainfire keys.
     async fn fetch(&self, pointer: &Stored) -> Result<Vec<Stored>, StoreError> {
         let start = folder(&pointer.read()?);
         let end = format!("{start}~");
@@ -72,13 +81,14 @@ impl Archive {
         Ok(pairs.into_iter().map(stored).collect())
     }
 
+    /// Writes a block to FlareDB. A `ttl_s` of 0 means that it does not expire.
     async fn put(&self, pointer: &TrailBlockRecord, block: &[Stored], ttl_s: u64) -> Result<(), StoreError> {
         let pair = |stored: &Stored| Pair {
             key: stored.key.replacen(TRAIL, &folder(pointer), 1).into(),
             value: stored.value.clone().into(),
         };
         let pairs: Vec<Pair> = block.iter().map(pair).collect();
-        // A record of a group's members can have 120 KiB.
+        // Size the batches by the largest record, because a record of a group's members can reach 120 KiB.
         let largest = pairs.iter().map(|pair| pair.value.len()).max().unwrap_or(0);
         for some in pairs.chunks((MAX_PUT_BYTES / (largest + 1)).max(1)) {
             self.database()?.put_all(some, ttl_s).await?;
@@ -86,7 +96,7 @@ impl Archive {
         Ok(())
     }
 
-    /// The next records from a number on, at most as many as a block has.
+    /// Returns the records from `number` on, in order, up to the size of one block.
     pub(crate) async fn onwards(&self, number: u64) -> Result<Vec<Stored>, StoreError> {
         let key = trail_record_key(number);
         let mut records = self.store.list_on(TRAIL, &key, BLOCK).await?;
@@ -102,7 +112,8 @@ impl Archive {
         Ok(records)
     }
 
-    /// The last records before a number, last first; fewer than `limit` only at the trail's beginning.
+    /// Returns the last `limit` records before `number`, newest first, or fewer if it reaches the start of
+    /// the log.
     pub(crate) async fn before(&self, number: Option<u64>, limit: usize) -> Result<Vec<Stored>, StoreError> {
         let end = trail_record_key(number.unwrap_or(u64::MAX));
         let mut records = self.store.list_back(TRAIL, Some(&end), limit).await?;
@@ -122,12 +133,16 @@ impl Archive {
         Ok(records)
     }
 
-    /// The block that begins with a number; `None`: it is unfinished, or has a gap.
+    /// Returns the block that starts at record `first`, or `None` if it is incomplete or has a gap.
     pub(crate) async fn block(&self, first: u64) -> Result<Option<Vec<Stored>>, StoreError> {
         Ok(Some(self.onwards(first).await?).filter(|block| is_block(block, &trail_record_key(first))))
     }
 
-    /// The writes that end the block which begins with a number. Its copy in FlareDB expires after `grace_s`.
+    /// Returns the Chainfire writes that delete the block that starts at record `first`.
+    ///
+    /// If the block is archived, its copy in FlareDB is first rewritten to expire after `grace_s`. The writes
+    /// are guarded by the pointer's revision, so they fail if another server archives or deletes the block
+    /// meanwhile.
     pub(crate) async fn removal(
         &self,
         first: u64,
@@ -147,7 +162,9 @@ impl Archive {
         Ok(commit)
     }
 
-    /// Moves whole blocks to FlareDB; as many records as one has always stay, to be read when FlareDB is away. Returns how many moved.
+    /// Moves the oldest complete blocks to FlareDB, and returns the number of records moved. At least one
+    /// block's worth of records stays in Chainfire, so that recent records can be read while FlareDB is
+    /// unavailable.
     pub(crate) async fn move_out(&self) -> Result<usize, StoreError> {
         let mut moved = 0;
         while self.database.is_some() && moved < MAX_MOVED * BLOCK {
@@ -164,6 +181,7 @@ impl Archive {
             };
             self.put(&pointer, block, 0).await?;
             let key = pointer_key(&first.key);
+            // The guards make the commit fail if the block was archived or deleted after it was read.
             let mut commit = Commit::default()
                 .guard(&first.key, first.mod_revision)
                 .guard(&key, 0)
@@ -171,7 +189,7 @@ impl Archive {
             commit.delete_prefixes.push(block_prefix(&first.key).to_owned());
             match self.store.commit(commit).await {
                 Ok(_) => moved += BLOCK,
-                // Another server does it.
+                // Another server is working on the same block.
                 Err(StoreError::Conflict) => break,
                 Err(other) => return Err(other),
             }

@@ -1,30 +1,30 @@
-//! Secrets inside JSON records, sealed under a key that is in a file and never in the store.
+//! Encryption of secrets inside JSON records. The seal key is kept in a file, and never in Chainfire.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 pub use hearth_seal::Sealer;
 use serde::{Deserialize, Serialize};
 
-/// Why something cannot be sealed or opened.
+/// An error in sealing or unsealing a secret. Each variant holds the secret's purpose.
 #[derive(Debug, thiserror::Error)]
 pub enum SealError {
-    /// Sealed with another key, for another purpose, or damaged.
+    /// The secret was sealed with another key or for another purpose, or it is damaged.
     #[error(
         "the {0} cannot be unsealed: the seal key is not the one that sealed it, or the record is damaged"
     )]
     Open(&'static str),
-    /// The system has no randomness, or the library refused.
+    /// No random nonce was available, or the cryptographic library returned an error.
     #[error("the {0} cannot be sealed")]
     Seal(&'static str),
 }
 
-/// A ciphertext with its nonce, base64.
+/// A ciphertext with its nonce, encoded as base64.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Sealed(String);
 
 impl Sealed {
-    /// Seals a secret, which then opens only for the same `purpose`.
+    /// Seals a secret. It can be opened only with the same `purpose`.
     pub fn new(sealer: &Sealer, purpose: &'static str, secret: &[u8]) -> Result<Self, SealError> {
         let bytes = sealer.seal(purpose.as_bytes(), secret);
         Ok(Self(STANDARD.encode(bytes.ok_or(SealError::Seal(purpose))?)))

@@ -1,14 +1,14 @@
-//! The audit trail: every act leaves exactly one record, written in the transaction of the act.
+//! The audit log. Every action writes exactly one record, in the same transaction as the action itself.
 //!
 //! ```text
-//!  writes + record ── number, hash of the one before, tree, signature ──> one transaction, guarded by the head
+//!  writes + record ── add number and previous hash, sign the tree ──> one transaction, guarded by the head
 //!        ^                                                                         │
-//!        └──────────── another server was faster: its head is read ────────────────┘
+//!        └──────────── another server appended first: read the new head ───────────┘
 //! ```
 //!
-//! So there is no act without a record and no record without its act, and the signed head covers all of them at every
-//! moment. Servers take turns by the guard on the head. Within a server, acts wait for one another: it knows the head
-//! then, and an act costs no read for it.
+//! There is therefore no action without a record and no record without its action, even after a crash, and
+//! the signed head always covers every record. The guard on the head serializes appends between servers.
+//! Within a server, a mutex serializes them, so the head can be cached and an append normally needs no read.
 
 mod shares;
 mod size_limit;
@@ -34,56 +34,58 @@ use crate::store::records::{
 use crate::store::{Commit, Store, StoreError, Stored};
 
 const KEY_PURPOSE: &str = "audit trail key";
-/// Tries against other servers. Each try that fails is one that another server has won.
+/// Maximum number of attempts under contention. An attempt fails only because another server's write
+/// succeeded.
 const MAX_TRIES: u32 = 64;
-/// Longest wait for the acts before.
+/// Maximum time to wait for this server's earlier appends.
 const TURN: Duration = Duration::from_secs(10);
 const BLOCK: u64 = archive::BLOCK as u64;
-/// Most blocks that are forgotten at a time; the next sweep goes on.
+/// Maximum number of blocks that one sweep expires. The next sweep continues with the rest.
 const MAX_BLOCKS: usize = 16;
-/// Records from before there was a trail that are taken into it in one transaction.
+/// Number of legacy records, from before the signed log, that one transaction imports.
 const ADOPTED: usize = 50;
-/// Records and deletions in one transaction; Chainfire takes 128 operations.
+/// Maximum number of records and deletions in one transaction. Chainfire accepts 128 operations.
 pub(crate) const MAX_BATCH_OPS: usize = 120;
 pub(crate) const DAY_MS: u64 = 24 * 3600 * 1000;
-/// How long an expired block stays in FlareDB, because a backup of Chainfire still points at it.
+/// How long an expired block stays in FlareDB, because a backup of Chainfire may still point to it.
 const GRACE_S: u64 = 30 * 24 * 3600;
-/// The same when the log is full.
+/// The grace period of a block that expires because the log is full.
 const SHORT_GRACE_S: u64 = 3600;
 
 /// Why a block expires.
 #[derive(Clone, Copy)]
 enum Expiry {
-    /// All its records are older than this time.
+    /// All of the block's records are older than this time, in Unix milliseconds.
     Age(u64),
     /// The log has more records than this.
     Size(u64),
 }
 
-/// Writes with the records that tell of them. Only a [`Trail`] takes them.
+/// Writes together with the audit records that describe them. Only a [`Trail`] can commit them.
 #[derive(Clone, Debug)]
 pub struct Audited {
     commit: Commit,
     records: Vec<AuditRecord>,
 }
 
-/// What the trail is, and the revision at which it became so.
+/// The signed head of the log, as stored in Chainfire.
 #[derive(Clone, Debug, Default)]
 struct Head {
     record: TrailHeadRecord,
+    /// The revision at which the head was written, or 0 if the log has no head yet.
     at: i64,
 }
 
-/// Appends to the trail.
+/// Appends records to the audit log, and expires old ones.
 #[derive(Debug)]
 pub(crate) struct Trail {
     store: Store,
     key: SigningKey,
     metrics: Metrics,
-    /// The head as this server knows it; `None` when it does not.
+    /// The cached head, or `None` if it must be read again. The lock is held for the whole of an append.
     head: Mutex<Option<Head>>,
     pub(crate) shares: Shares,
-    /// Held while this server empties the outboxes.
+    /// Held while this server moves records from the outboxes into the log.
     pub(crate) collecting: Mutex<()>,
 }
 
@@ -92,7 +94,8 @@ impl Audited {
         Self { commit, records }
     }
 
-    /// Adds each project's name, and replaces a user's label by the name that people write.
+    /// Adds each project's name, and replaces a user's label with the user's readable name, such as
+    /// `Jane.Doe@example.org`.
     fn with_full_names(mut self, snapshot: &iam_client::Snapshot) -> Self {
         for record in &mut self.records {
             let project = record.project_id().and_then(|id| snapshot.world().project(id));
@@ -109,7 +112,8 @@ impl Audited {
 }
 
 impl Commit {
-    /// Adds who did it, what it is called, to what it was done, and more for people.
+    /// Attaches an audit record to these writes, with the actor, the action, its target and a human-readable
+    /// detail.
     pub fn audit(self, by: &Acting, action: &str, target: &str, detail: &str) -> Audited {
         let record = AuditRecord {
             v: VERSION,
@@ -134,7 +138,8 @@ impl Commit {
     }
 }
 
-/// What the writes change of the policy. Nothing else is shown: secrets and sign-ins lie elsewhere.
+/// Describes the policy records that `commit` changes. Secrets and sign-ins are stored outside the public
+/// prefix, so they never appear.
 fn changes(commit: &Commit) -> Vec<ChangeRecord> {
     let deletes = commit.deletes.iter().map(|key| (key, None));
     let puts = commit
@@ -156,7 +161,8 @@ fn changes(commit: &Commit) -> Vec<ChangeRecord> {
     shown.collect()
 }
 
-/// Nothing of a secret stands in the trail, not even what every service knows.
+/// Removes the `digest` member. The log contains nothing derived from a secret, not even a digest that every
+/// service can read.
 fn without_digest(mut value: Option<Value>) -> Option<Value> {
     if let Some(Value::Object(members)) = &mut value {
         members.remove("digest");
@@ -164,7 +170,8 @@ fn without_digest(mut value: Option<Value>) -> Option<Value> {
     value
 }
 
-/// Of two objects only the members that differ, and of lists in them only what the other one has not.
+/// Reduces two JSON objects to the members that differ. Where such a member is an array in both, only the
+/// elements that the other array lacks are kept. Values other than objects are returned unchanged.
 fn differing(before: Option<Value>, after: Option<Value>) -> (Option<Value>, Option<Value>) {
     let (mut old, mut new) = match (before, after) {
         (Some(Value::Object(old)), Some(Value::Object(new))) => (old, new),
@@ -189,7 +196,8 @@ fn differing(before: Option<Value>, after: Option<Value>) -> (Option<Value>, Opt
 }
 
 impl Head {
-    /// The head after the records, and all that is written.
+    /// Builds the transaction that appends the records of `audited` after this head, and returns it with the
+    /// new head.
     fn append(&self, audited: &Audited, key: &SigningKey) -> (TrailHeadRecord, Commit) {
         let mut tree = self.record.tree.clone();
         let mut last = self.record.last;
@@ -204,7 +212,8 @@ impl Head {
             let bytes = serde_json::to_vec(&record).unwrap_or_default();
             last = Hash::of_record(&bytes);
             tree.push(last);
-            // Only behind the last record: whatever else is there is not ours, and must not be lost nor signed.
+            // The key must not exist. A record beyond the head was not written by Aegis, and must be neither
+            // overwritten nor signed.
             let place = trail_record_key(record.n);
             commit = commit.guard(&place, 0);
             commit.puts.push((place, bytes));
@@ -216,7 +225,8 @@ impl Head {
             last,
         };
         if self.at == 0 {
-            // Nor is a new one begun where there was one.
+            // Likewise, do not start a new log if the head is missing but the start record of an earlier log
+            // exists.
             commit = commit.guard(TRAIL_START, 0);
         }
         let commit = commit.guard(TRAIL_HEAD, self.at).put(TRAIL_HEAD, &next);
@@ -225,7 +235,8 @@ impl Head {
 }
 
 impl Trail {
-    /// Opens the trail; its key is made at the first start. `name` says whose trail it is.
+    /// Opens the audit log, and creates its signing key on the first start. `name` identifies the log in that
+    /// key.
     pub(crate) async fn open(
         store: Store,
         sealer: &Sealer,
@@ -244,7 +255,8 @@ impl Trail {
             };
             let commit = Commit::default().guard(TRAIL_KEY, 0).put(TRAIL_KEY, &record);
             match store.commit(commit).await {
-                // Another server did it, or our answer was lost: look again.
+                // Read the key back. Another server may have created it first, or the response to this commit
+                // may have been lost.
                 Ok(_) | Err(StoreError::Conflict | StoreError::Unknown(_)) => {}
                 Err(other) => return Err(other.into()),
             }
@@ -272,8 +284,8 @@ impl Trail {
         })
     }
 
-    /// The head, if it is one that Aegis signed. Nothing is added behind any other: the next signature would cover whatever
-    /// somebody has put there.
+    /// Reads the head, and verifies that Aegis signed it. Appending to an unverified head would make the next
+    /// signature cover whatever another writer had put there.
     async fn signed_head(&self) -> Result<Head, StoreError> {
         let head = self.read_head().await?;
         let size = head.record.tree.size();
@@ -287,7 +299,8 @@ impl Trail {
         Err(StoreError::Trail(TRAIL_HEAD.to_owned()))
     }
 
-    /// [`Self::commit`] on behalf of users: it completes the records from the current request, and counts them.
+    /// Like [`Self::commit`], for actions of users. It completes the records from the current request, and
+    /// counts them against their tenants' shares.
     #[hearth_service::boxed]
     pub(crate) async fn commit_for(
         &self,
@@ -298,6 +311,7 @@ impl Trail {
         if let Some(call) = &call {
             let event = call.event(None);
             let access = call.access();
+            // A tenant that is throttled can still revoke access, and administrators are never throttled.
             let revokes = call.deletes() || event.operation == "change_password";
             if access
                 .tenant()
@@ -325,17 +339,18 @@ impl Trail {
         Ok(revision)
     }
 
-    /// Writes an act and its record, both or neither, and returns the revision that they made.
+    /// Commits an action and its record atomically, and returns the revision of the commit.
     ///
     /// # Errors
-    /// [`StoreError::Conflict`] when a guard of the act itself does not hold, [`StoreError::Trail`] when somebody else has
-    /// written to the trail.
+    /// [`StoreError::Conflict`] if one of the action's own guards fails, or [`StoreError::Trail`] if
+    /// something other than Aegis has written to the log.
     pub(crate) async fn commit(&self, audited: Audited) -> Result<i64, StoreError> {
         let turn = tokio::time::timeout(TURN, self.head.lock()).await;
         let mut known = turn.map_err(|_| StoreError::Busy)?;
         let mut retry = Retry::with_limit(MAX_TRIES);
         while retry.attempt().await.is_ok() {
-            // Taken out: whoever is cut off in the middle leaves a head that is not known.
+            // Take the head out of the cache. If this future is cancelled or the outcome is unknown, the
+            // cache stays empty, and the next append reads the head again.
             let head = match known.take() {
                 Some(head) => head,
                 None => self.signed_head().await?,
@@ -354,6 +369,8 @@ impl Trail {
                     if has < had {
                         tracing::error!(had, has, "the audit log was rolled back to an earlier state");
                     }
+                    // If the head has moved, another server appended first, and the loop retries. Otherwise,
+                    // either a guard of the action failed, or an unsigned record is in the way.
                     let was_ours = now.at == head.at;
                     let next = trail_record_key(has);
                     *known = Some(now);
@@ -370,13 +387,14 @@ impl Trail {
         Err(StoreError::Busy)
     }
 
-    /// A record that stands behind the last one that was signed: then the head was put back, or the record planted.
+    /// Returns the error to report if a record exists at or after `next_key`, beyond the signed head. Such a
+    /// record means that the head was rolled back or that the record was forged.
     async fn foreign(&self, next: &str, head_at: i64) -> Result<Option<StoreError>, StoreError> {
         let behind = self.store.list_on(TRAIL, next, 1).await?;
         let Some(found) = behind.into_iter().next() else {
             return Ok(None);
         };
-        // Another server has signed it since the head was read.
+        // If the head has moved since it was read, another server has appended and signed the record.
         if self.read_head().await?.at != head_at {
             return Ok(None);
         }
@@ -387,14 +405,15 @@ impl Trail {
         Ok(Some(StoreError::Trail(found.key)))
     }
 
-    /// The public key, the signed checkpoint, and the tree over what is not kept any more.
+    /// Returns the public key, the signed checkpoint, and the Merkle tree of the expired records.
     pub(crate) async fn state(&self) -> Result<(String, String, Tree), StoreError> {
         let mut at = self.read_start().await?.1;
         let mut retry = Retry::with_limit(MAX_TRIES);
         while retry.attempt().await.is_ok() {
             let head = self.read_head().await?.record;
             let (start, now) = self.read_start().await?;
-            // Both of one moment: the record that tells what was forgotten must be among those that the checkpoint covers.
+            // The head and the start must be consistent: the checkpoint must cover the record that reports
+            // the latest expiry. They are if the start did not change while the head was read.
             if now == at {
                 let checkpoint = if head.checkpoint.is_empty() {
                     self.key.sign(&head.tree)
@@ -408,6 +427,8 @@ impl Trail {
         Err(StoreError::Busy)
     }
 
+    /// Reads the log's start record, which holds the tree of the expired records, and its revision (0 if it
+    /// is absent).
     async fn read_start(&self) -> Result<(TrailStartRecord, i64), StoreError> {
         match self.store.get(TRAIL_START).await? {
             None => Ok((TrailStartRecord::default(), 0)),
@@ -415,8 +436,9 @@ impl Trail {
         }
     }
 
-    /// Takes away the oldest records while all of a block are older than `before_ms`. What is left can be checked as
-    /// before, and a record tells what went: whoever checks looks for it. Returns how many went.
+    /// Deletes the oldest blocks whose records are all older than `before_ms`, and returns the number of
+    /// records deleted. The rest of the log stays verifiable, and each deletion appends a record that
+    /// verifiers look for.
     pub(crate) async fn forget(&self, records: &Archive, before_ms: u64) -> Result<u64, StoreError> {
         let mut gone = 0;
         for _ in 0..MAX_BLOCKS {
@@ -428,11 +450,14 @@ impl Trail {
         Ok(gone)
     }
 
-    /// Expires the oldest block, and says whether it has.
+    /// Expires the oldest block if it qualifies, and returns whether it did.
+    ///
+    /// One transaction deletes the records, advances the start and appends the audit record. It is guarded by
+    /// the start's revision, so two servers cannot both expire the same block.
     async fn forget_block(&self, records: &Archive, expiry: Expiry) -> Result<bool, StoreError> {
         let (start, at) = self.read_start().await?;
         let first = start.tree.size();
-        // An unfinished block is kept, and so is one with a gap: it is what somebody looks for.
+        // Keep an incomplete block. Also keep a block with a gap, which is evidence for an investigation.
         let Some(block) = records.block(first).await? else {
             return Ok(false);
         };
@@ -452,8 +477,9 @@ impl Trail {
         if let Some(stored) = records.onwards(first + BLOCK).await?.first() {
             prevs.push(stored.read::<AuditRecord>()?.prev);
         }
-        // Each record names the one before. Where one does not, a record was changed: without it, what is left could never
-        // be checked again, and nobody could see what was changed.
+        // Each record holds the hash of its predecessor, so a mismatch means that a record was modified.
+        // Deleting the block would then make the rest of the log unverifiable for good, and would destroy the
+        // evidence.
         let mut links = prevs.iter().skip(1).zip(&hashes);
         if links.any(|(prev, hash)| prev != hash) {
             tracing::error!(first, "the audit log was modified; its old records are kept");
@@ -481,14 +507,14 @@ impl Trail {
             .await
         {
             Ok(_) => Ok(true),
-            // Another server does it.
+            // Another server has expired or archived the block first.
             Err(StoreError::Conflict) => Ok(false),
             Err(other) => Err(other),
         }
     }
 
-    /// Takes in the records that servers from before there was a trail have left, and still leave during an upgrade. Returns
-    /// how many it took.
+    /// Imports the legacy records that servers from before the signed log wrote, and still write during an
+    /// upgrade. Returns the number of records imported.
     pub(crate) async fn adopt(&self) -> Result<usize, StoreError> {
         let loose = self.store.list(LOOSE_RECORDS).await?;
         let mut taken = 0;
@@ -499,7 +525,7 @@ impl Trail {
             };
             for stored in some {
                 let Ok(record) = stored.read::<AuditRecord>() else {
-                    // It stays where it is, and holds up nothing else.
+                    // Leave the unreadable record in place, and continue with the others.
                     tracing::error!(key = stored.key, "a legacy audit record cannot be read");
                     continue;
                 };
@@ -526,7 +552,8 @@ impl Trail {
     }
 }
 
-/// From when on a record counts its time in the trail.
+/// Returns the time from which a record's retention is counted. For a legacy record, this is the time of its
+/// import.
 fn kept_since(record: &AuditRecord) -> u64 {
     record.adopted_ms.unwrap_or(record.time_ms)
 }

@@ -1,6 +1,7 @@
-//! The Rust crate `etcd-client`, unmodified, against three members over TLS with users and roles on: a tour through
-//! everything that it offers (`tests/compat/etcd-client` of the workspace), and the tests that it was published with.
-//! Skipped, with a line that says so, where protoc is not installed, which that crate needs.
+//! Runs the unmodified Rust crate `etcd-client` against three members, with TLS and authentication enabled.
+//!
+//! There are two suites: a tour of the crate's whole API (`tests/compat/etcd-client` in the workspace), and
+//! the crate's own published tests. The crate needs protoc; without it, both print a message and are skipped.
 
 use std::{
     fs,
@@ -23,10 +24,10 @@ use tokio_rustls::{
     },
 };
 
-/// Steps of the tour with `all`.
+/// Number of steps that the tour runs with the argument `all`. Each prints one line.
 const STEPS: usize = 19;
 
-/// The address that the crate's own tests know.
+/// The address that is hard-coded in the crate's own tests.
 const THEIR_ADDRESS: &str = "localhost:2379";
 
 #[tokio::test(flavor = "multi_thread")]
@@ -41,7 +42,7 @@ async fn the_whole_tour() {
         return;
     };
     let cluster = Cluster::start_with(3, "bcrypt_cost = 4\nauth_token_ttl_s = 3").await;
-    // Its own limit on each step ends it.
+    // The tour has its own timeout for each step, so none is needed here.
     let files = cluster.named("tour");
     let out = Command::new(program)
         .arg(cluster.endpoints().join(","))
@@ -55,8 +56,9 @@ async fn the_whole_tour() {
     assert_eq!(said.lines().count(), STEPS, "{said}");
 }
 
-/// The tests that the crate was published with. They know one address, in plain text, and no user: a tunnel makes TLS of it,
-/// and the certificate's name is the user. Those about signing in switch auth on and off by themselves.
+/// Runs the crate's published tests. They connect to one address in plain text and without a user, so a
+/// tunnel adds TLS, and the common name of its certificate identifies the user. The authentication tests
+/// enable and disable authentication themselves.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_tests_of_the_crate_itself() {
     if test_env::requires_full("the etcd-client crate's own test suite") {
@@ -91,7 +93,7 @@ async fn the_tests_of_the_crate_itself() {
         let tests = own_tests(folder.path(), words);
         let out = tokio::select! {
             out = tests => out,
-            () = tunnel(&listener, member, &files) => unreachable!("it has no end"),
+            () = tunnel(&listener, member, &files) => unreachable!("the tunnel runs forever"),
         };
         let said = String::from_utf8_lossy(&out.stdout);
         let errors = String::from_utf8_lossy(&out.stderr);
@@ -99,15 +101,15 @@ async fn the_tests_of_the_crate_itself() {
         assert!(out.status.success(), "{errors}\n{}", cluster.logs());
     };
     run(0, "nobody", &["test_auth"]).await;
-    // One of the others moves the leader, which only the leader does.
+    // One of the remaining tests transfers leadership, and only the leader accepts that request.
     let leader = cluster.leader().await;
     auth.auth_enable(pb::AuthEnableRequest {}).await.unwrap();
-    // Ignored are those that need etcd 3.7, and one that needs a machine `node4`.
+    // The crate marks the tests that need etcd 3.7 as ignored, and one test that needs a host named `node4`.
     let rest = ["--include-ignored", "--skip=test_auth", "--skip=test_cluster"];
     run(leader, "root", &rest).await;
 }
 
-/// Makes a package of the crate's tests, for another address.
+/// Creates a package in `dir` with a copy of the crate's tests that connects to `address`.
 fn lay_out(folder: &Path, address: &str) {
     let ours = compat();
     for file in ["Cargo.toml", "Cargo.lock"] {
@@ -141,7 +143,7 @@ async fn own_tests(folder: &Path, words: &[&str]) -> Output {
         .unwrap()
 }
 
-/// Carries what comes in to a member, over TLS with this certificate.
+/// Forwards each accepted connection to `member` over TLS, with the client certificate in `files`.
 async fn tunnel(listener: &TcpListener, member: &str, files: &TlsConfig) {
     let certificates = CertificateDer::pem_file_iter(&files.cert).unwrap();
     let config = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
@@ -158,7 +160,7 @@ async fn tunnel(listener: &TcpListener, member: &str, files: &TlsConfig) {
         let server = TcpStream::connect(member).await.unwrap();
         let name = ServerName::try_from("localhost").unwrap();
         let mut server = connector.connect(name, server).await.unwrap();
-        // Either side may hang up.
+        // Either side may close the connection, so errors are ignored.
         let _ = tokio::io::copy_bidirectional(&mut client, &mut server).await;
     };
     stream::repeat(())
@@ -167,13 +169,13 @@ async fn tunnel(listener: &TcpListener, member: &str, files: &TlsConfig) {
         .await;
 }
 
-/// The tour's folder: a workspace of its own, because its crate wants protoc.
+/// The directory of the tour. It is a separate workspace because `etcd-client` needs protoc to build.
 fn compat() -> PathBuf {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(3).unwrap();
     root.join("tests/compat/etcd-client")
 }
 
-/// What is built there: beside our own programs.
+/// The target directory for these builds, inside the workspace's own target directory.
 fn target() -> PathBuf {
     let own = std::env::current_exe().unwrap();
     own.ancestors().nth(3).unwrap().join("compat")
@@ -188,6 +190,7 @@ fn cargo(verb: &str, folder: &Path) -> Command {
     command
 }
 
+/// Builds the tour and returns the path of its binary, or `None` if protoc or its includes are missing.
 fn build() -> Option<PathBuf> {
     let found = std::env::var_os("PATH")
         .is_some_and(|path| std::env::split_paths(&path).any(|dir| dir.join("protoc").is_file()));

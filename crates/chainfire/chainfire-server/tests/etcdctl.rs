@@ -1,5 +1,5 @@
-//! Debian's etcdctl, unchanged, against three members: in plain text, and over TLS with users and roles on. Skipped, with a
-//! line that says so, where it is not installed.
+//! Runs Debian's unmodified etcdctl against three members, both in plain text and with TLS and
+//! authentication. If etcdctl is not installed, the tests print a message and are skipped.
 
 use std::{
     io::{BufRead, BufReader, Write},
@@ -14,12 +14,12 @@ use crate::common::Cluster;
 struct Ctl<'a> {
     cluster: &'a Cluster,
     endpoints: Vec<String>,
-    /// Words that make it speak TLS, and say who it is.
+    /// Command-line flags for TLS and the user's credentials.
     tls: Vec<String>,
 }
 
 impl<'a> Ctl<'a> {
-    /// In plain text.
+    /// Connects in plain text.
     fn plain(cluster: &'a Cluster) -> Ctl<'a> {
         Ctl {
             cluster,
@@ -28,7 +28,7 @@ impl<'a> Ctl<'a> {
         }
     }
 
-    /// Over TLS, with a certificate that has a common name only.
+    /// Connects over TLS, with a certificate that has only a common name.
     fn with_certificate(cluster: &'a Cluster) -> Ctl<'a> {
         let files = cluster.named("tour");
         let tls = vec![
@@ -47,13 +47,13 @@ impl<'a> Ctl<'a> {
         }
     }
 
-    /// The same as a user, `NAME:PASSWORD`.
+    /// Authenticates as `user`, which has the form `NAME:PASSWORD`.
     fn signed_in(mut self, user: &str) -> Ctl<'a> {
         self.tls.push(format!("--user={user}"));
         self
     }
 
-    /// The same, asking one member only.
+    /// Returns a copy that connects to only one member.
     fn of_member(&self, member: usize) -> Ctl<'a> {
         Ctl {
             cluster: self.cluster,
@@ -66,7 +66,7 @@ impl<'a> Ctl<'a> {
         self.command(args).output().unwrap()
     }
 
-    /// Runs a command that must succeed; what it printed.
+    /// Runs a command that must succeed, and returns its standard output.
     fn ok(&self, args: &[&str]) -> String {
         let out = self.output(args);
         let text = String::from_utf8_lossy(&out.stdout);
@@ -79,7 +79,7 @@ impl<'a> Ctl<'a> {
         text.into_owned()
     }
 
-    /// Runs a command that must fail; what it complained about.
+    /// Runs a command that must fail, and returns its standard error.
     fn fails(&self, args: &[&str]) -> String {
         let out = self.output(args);
         assert!(!out.status.success(), "etcdctl {args:?} must fail");
@@ -111,7 +111,7 @@ impl<'a> Ctl<'a> {
     }
 }
 
-/// Header fields of a JSON answer, which etcdctl prints on one line.
+/// Parses the first integer field called `name` in a JSON response, which etcdctl prints on one line.
 fn number_after(text: &str, name: &str) -> i64 {
     let rest = text
         .split(&format!("\"{name}\":"))
@@ -153,7 +153,7 @@ async fn the_same_tour_over_tls_with_users_and_roles_on() {
     let denied = ctl.fails(&["put", "a", "1"]);
     assert!(denied.contains("etcdserver: permission denied"), "{denied}");
     tour(&root).await;
-    // Without the certificate nothing is answered.
+    // A client without a certificate gets no response.
     let without = Ctl {
         tls: ctl.tls[..1].to_vec(),
         ..Ctl::with_certificate(&cluster)
@@ -174,7 +174,8 @@ async fn tour(ctl: &Ctl<'_>) {
     cluster_and_maintenance(ctl);
 }
 
-/// Etcdctl's own measurement: 150 writes a second for a minute, or it says `FAIL`.
+/// Runs etcdctl's own benchmark, which prints `FAIL` unless the cluster sustains 150 writes a second for a
+/// minute.
 #[tokio::test(flavor = "multi_thread")]
 async fn check_perf() {
     if test_env::requires_full("`etcdctl check perf`") {
@@ -288,7 +289,7 @@ fn watches(ctl: &Ctl<'_>) {
     let expected = [
         "PUT", "w1", "x", "PUT", "w1", "x", "w1", "y", "DELETE", "w1", "y", "w1", "",
     ];
-    // A blank line stands for the missing pair before the first put; only what is printed is compared.
+    // etcdctl prints a blank line for an absent value. Only non-empty lines are compared.
     let seen: Vec<String> = lines
         .filter(|line| !line.is_empty())
         .take(expected.len() - 1)
@@ -338,14 +339,15 @@ fn leases(ctl: &Ctl<'_>) {
         ctl.fails(&["lease", "revoke", id])
             .contains("requested lease not found")
     );
-    // The reply says TTL 0, and no error; the client makes an error of it.
+    // The server responds with TTL 0 and no error. The client turns that into an error.
     assert!(
         ctl.fails(&["lease", "keep-alive", "--once", id])
             .contains("requested lease not found")
     );
 }
 
-/// `lock` runs on the client's own recipes: leases, transactions, sorted ranges and watches together.
+/// `lock` is implemented in the client, so it exercises leases, transactions, sorted ranges and watches
+/// together.
 fn locks(ctl: &Ctl<'_>) {
     assert_eq!(
         ctl.ok(&["lock", "mutex", "--ttl=5", "--", "echo", "held"]),
@@ -366,7 +368,7 @@ fn locks(ctl: &Ctl<'_>) {
     }
 }
 
-/// `watch -i` and `txn -i` read their commands from the input.
+/// `watch -i` and `txn -i` read their commands from standard input.
 fn interactive(ctl: &Ctl<'_>) {
     let shown = ctl.fed(
         &["txn", "-i"],
@@ -386,11 +388,11 @@ fn interactive(ctl: &Ctl<'_>) {
     let mut lines = BufReader::new(child.stdout.take().unwrap())
         .lines()
         .map_while(Result::ok);
-    // The answer to `progress` says that both watchers are there.
+    // The response to `progress` proves that both watchers have been created.
     assert!(lines.next().unwrap().contains("progress notify"));
     ctl.ok(&["put", "i1", "x"]);
     ctl.ok(&["put", "i22", "y"]);
-    // Each watcher shows it.
+    // Each watcher prints three lines for its event.
     let mut seen: Vec<String> = lines
         .filter(|line| !line.contains("progress notify"))
         .take(6)
@@ -447,7 +449,7 @@ fn elections(ctl: &Ctl<'_>) {
     assert_eq!(said.next().unwrap().unwrap(), "one");
     assert_eq!(listen(2).last().unwrap(), "one");
     let (mut second, mut said_second) = candidate("two");
-    // SIGINT: it resigns.
+    // SIGINT makes the first candidate resign.
     nix::sys::signal::kill(
         nix::unistd::Pid::from_raw(first.id().cast_signed()),
         nix::sys::signal::Signal::SIGINT,
@@ -460,7 +462,8 @@ fn elections(ctl: &Ctl<'_>) {
     second.wait().unwrap();
 }
 
-/// Everything under a prefix is carried to another store, and what comes later follows.
+/// `make-mirror` copies the existing keys under a prefix to another cluster, and then replicates later
+/// changes.
 async fn mirrors(ctl: &Ctl<'_>) {
     let other = Cluster::start(1).await;
     let there = Ctl::plain(&other);
@@ -471,13 +474,13 @@ async fn mirrors(ctl: &Ctl<'_>) {
         .stdout(Stdio::null())
         .spawn()
         .unwrap();
-    common::eventually("the mirror has what was there", async || {
+    common::eventually("the mirror has the existing key", async || {
         there.ok(&["get", "mirror/1", "--print-value-only"]) == "x\n"
     })
     .await;
     ctl.ok(&["put", "mirror/2", "y"]);
     ctl.ok(&["del", "mirror/1"]);
-    common::eventually("the mirror follows", async || {
+    common::eventually("the mirror has the later changes", async || {
         there.ok(&["get", "mirror/", "--prefix"]) == "mirror/2\ny\n"
     })
     .await;
@@ -485,13 +488,13 @@ async fn mirrors(ctl: &Ctl<'_>) {
     mirror.wait().unwrap();
 }
 
-/// The file that etcdctl writes is one of Chainfire's backups, whole.
+/// The file that `etcdctl snapshot save` writes is a complete Chainfire backup.
 fn snapshots(ctl: &Ctl<'_>) {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("snapshot");
     let revision = number_after(&ctl.ok(&["put", "snapshot", "x", "-w", "json"]), "revision");
     let one = ctl.of_member(0);
-    // It may not have heard of that yet; a linearizable read waits until it has.
+    // This member may not have applied the put yet. A linearizable read waits until it has.
     one.ok(&["get", "snapshot"]);
     let save = ["snapshot", "save", file.to_str().unwrap()];
     assert!(one.ok(&save).contains("Snapshot saved at"));
@@ -533,7 +536,7 @@ fn members(ctl: &Ctl<'_>) {
         "--peer-urls=https://127.0.0.1:9",
         "--learner",
     ];
-    // The members are published a moment after the start.
+    // Retry, because members publish their attributes only shortly after they start.
     let out = wait::until("the learner is added", std::time::Duration::from_secs(20), || {
         let out = ctl.output(&add);
         wait::require(out.status.success(), || {
@@ -548,7 +551,7 @@ fn members(ctl: &Ctl<'_>) {
         String::from_utf8_lossy(&out.stderr)
     );
     let id = added.split_whitespace().nth(1).unwrap();
-    // Each list is the answer of one member, which may not have heard of the last change yet.
+    // Poll, because each list comes from one member, which may not have applied the last change yet.
     let becomes = |wanted: Option<&str>| {
         wait::until(
             &format!("the member is {wanted:?}"),

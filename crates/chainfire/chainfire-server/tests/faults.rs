@@ -1,4 +1,6 @@
-//! Members that stop, are cut off, fall far behind and come back: no stale read, no lost write, and a snapshot for who is too late.
+//! Fault injection: members are paused, killed, partitioned or left far behind. Reads must never be stale,
+//! acknowledged writes must never be lost, and a member that cannot catch up from the log must get a
+//! snapshot.
 
 use std::{
     sync::{
@@ -16,19 +18,19 @@ use nix::sys::signal::Signal;
 use testkit::island::Island;
 use tokio::time::{sleep, timeout};
 
-/// Puts through one client at a time.
+/// Number of concurrent puts through one client.
 const PARALLEL: usize = 64;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_missed_too_much_gets_a_snapshot_and_its_watchers_go_on() {
-    // A short log, so that a thousand writes are too many to catch up from it.
+    // Keep the log short, so that a member cannot catch up on a thousand writes from it.
     let mut cluster = Cluster::start_with(3, "keep_log_entries = 100").await;
     let root = cluster.client("operator/root");
     let first = root.put("before", "x").await.unwrap().revision;
     let late = (cluster.leader().await + 1) % 3;
     cluster.members[late].kill();
-    // Through a member that lives: a write under way on a killed one's connection has an unknown outcome, and
-    // repeating it would make one event more.
+    // Write through a running member. A write in flight to the killed member would have an unknown outcome,
+    // and retrying it could create an extra event.
     let others = (late + 1) % 3;
     let living = cluster.client_of(others, "operator/root");
     let total = 1_000;
@@ -57,21 +59,25 @@ async fn a_member_that_missed_too_much_gets_a_snapshot_and_its_watchers_go_on() 
     let one = cluster.client_of(late, "operator/root");
     let found = one.list("k/").await.unwrap();
     assert_eq!(found.kvs, expected.kvs);
-    // History came along: a watch from the first revision, served by the late member, misses nothing.
+    // The snapshot includes the history: a watch on the lagging member from the first revision sees every
+    // event.
     let mut watcher = one.watch("k/", first);
     let mut seen = 0;
     while seen < total {
-        let WatchUpdate::Events { events, .. } =
-            timeout(PATIENCE, watcher.next()).await.expect("a gap").unwrap()
+        let WatchUpdate::Events { events, .. } = timeout(PATIENCE, watcher.next())
+            .await
+            .expect("the watch missed events")
+            .unwrap()
         else {
             continue;
         };
         seen += events.len() as u64;
     }
     assert_eq!(seen, total);
-    // And it takes part: with another one dead, the two make a majority.
+    // The member also counts towards the quorum: with another member killed, the remaining two are a
+    // majority.
     cluster.members[others].kill();
-    eventually("the late member counts", async || {
+    eventually("the lagging member completes a quorum", async || {
         root.put("after", "x").await.is_ok()
     })
     .await;
@@ -87,18 +93,19 @@ fn paused_killed_and_cut_off_leaders_give_no_stale_read_and_lose_no_write() {
     .unwrap();
 }
 
-/// What happens to the leader. Clients reach it through a cut.
+/// A fault that is injected into the leader. Clients can still reach the leader during a partition.
 #[derive(Clone, Copy, PartialEq)]
 enum Fault {
     Paused,
     Killed,
-    /// Nothing goes to its peers, nor comes from them.
+    /// The leader is partitioned from its peers in both directions.
     Isolated,
-    /// Its peers hear it, and it does not hear them.
+    /// The leader can connect to its peers, but traffic from them to its peer port is dropped.
     Deaf,
 }
 
-/// The leader wakes up deposed and with a read waiting. It must notice the new term before it responds.
+/// Pauses the leader until another member is elected, then resumes it with a read pending. The old leader
+/// must notice the new term before it responds.
 async fn pause_until_deposed(cluster: &mut Cluster, leader: usize) {
     let paused = cluster.client_of(leader, "operator/root").with_deadline(PATIENCE);
     let other = cluster.client_of((leader + 1) % 3, "operator/root");
@@ -109,7 +116,7 @@ async fn pause_until_deposed(cluster: &mut Cluster, leader: usize) {
     sleep(Duration::from_secs(4)).await;
     eventually("a new leader", async || other.put("paused", "new").await.is_ok()).await;
     let resume = async {
-        // The read has reached the socket by then.
+        // Give the read time to reach the paused member's socket.
         sleep(Duration::from_millis(100)).await;
         cluster.members[leader].signal(Signal::SIGCONT);
     };
@@ -143,15 +150,22 @@ async fn strike(cluster: &mut Cluster, island: Option<&Island>, fault: Fault) {
             };
             let alone = client(leader);
             let others = client(leader + 1);
-            eventually("the others go on", async || others.put("cut", "x").await.is_ok()).await;
-            assert!(alone.get("cut").await.is_err(), "it answers alone");
+            eventually("the majority accepts writes", async || {
+                others.put("cut", "x").await.is_ok()
+            })
+            .await;
+            assert!(
+                alone.get("cut").await.is_err(),
+                "the partitioned leader served a read"
+            );
             assert!(island.heal().unwrap() > 0, "no packet was dropped");
             cluster.ready().await;
         }
     }
 }
 
-/// A counter raised by compare-and-swap. Whoever reads must see at least what was acknowledged before the read began.
+/// Increments a counter by compare-and-swap while faults are injected. Every read must return at least the
+/// value that was acknowledged before the read began.
 async fn count_through_faults(island: Option<&Island>) {
     let mut cluster = Cluster::start(3).await;
     let tasks = Tasks::new();
@@ -222,7 +236,7 @@ async fn count_through_faults(island: Option<&Island>) {
     ] {
         strike(&mut cluster, island, fault).await;
         let before = (writes.load(Ordering::Relaxed), reads.load(Ordering::Relaxed));
-        eventually("work goes on", async || {
+        eventually("reads and writes resume", async || {
             writes.load(Ordering::Relaxed) >= before.0 + 20 && reads.load(Ordering::Relaxed) >= before.1 + 60
         })
         .await;
@@ -235,7 +249,7 @@ async fn count_through_faults(island: Option<&Island>) {
     assert!(!wrong.load(Ordering::SeqCst), "a stale read");
     assert!(
         writes > 50 && reads > 50,
-        "{writes} swaps and {reads} reads prove little"
+        "{writes} swaps and {reads} reads are too few for a meaningful test"
     );
     let last = cluster
         .client("operator/root")

@@ -1,5 +1,6 @@
-//! Plain text on loopback: the cluster's owner has full access, and other users of the machine have only the keys outside
-//! Hearth's prefixes. The clients are real programs that run under another uid.
+//! Access control for plain-text connections on loopback. The cluster's owner has full access. Other local
+//! users can access only the keys outside Hearth's prefixes. The clients are real programs that run under
+//! another uid.
 
 use std::{
     collections::BTreeSet,
@@ -17,7 +18,7 @@ use crate::common::{Cluster, fed};
 const OTHER_UID: u32 = 54_321;
 const SECRET: &str = "/aegis/v1/secret/key";
 
-/// A user of the machine, and the member that its programs call.
+/// A local user, and the member that its programs connect to.
 struct User {
     uid: u32,
     endpoint: String,
@@ -61,7 +62,7 @@ impl User {
         assert!(output.contains(error.text()), "etcdctl {line}: {output}");
     }
 
-    /// Posts a body; the headers, the body and the trailers of the response.
+    /// Posts `body` with curl, and returns the response's headers, body and trailers.
     fn post(&self, path: &str, options: &[&str], body: &[u8]) -> String {
         let file = tempfile::tempfile().unwrap();
         std::os::unix::fs::FileExt::write_all_at(&file, body, 0).unwrap();
@@ -77,7 +78,7 @@ impl User {
         )
     }
 
-    /// Calls a gRPC method; the error message, or the empty string.
+    /// Calls a gRPC method, and returns the error message, which is empty on success.
     fn grpc(&self, method: &MethodDescriptor, request: &Value) -> String {
         let message = DynamicMessage::deserialize(method.input(), request)
             .unwrap()
@@ -115,7 +116,8 @@ fn base64(text: &str) -> String {
     base64::Engine::encode(&base64::engine::general_purpose::STANDARD, text)
 }
 
-/// A member with a secret, and a key on a service's lease, whose id is returned.
+/// Starts one member that stores a secret and a key attached to a service's lease. Returns the cluster and
+/// the lease's id, or `None` if the test must be skipped.
 async fn start(config: &str) -> Option<(Cluster, i64)> {
     if Command::new("true").uid(OTHER_UID).status().is_err() {
         test_env::unsupported("running a program as another user needs root");
@@ -166,7 +168,7 @@ async fn etcdctl_as_the_owner_and_as_another_user() {
     let save = format!("snapshot save {}/backup", files.path().display());
     other.refused(&save, OwnerRequired);
 
-    // It sees and uses its own leases, and not a service's, even before that has a key.
+    // The other user can list and use its own leases, but not a service's, even one that has no key yet.
     let unused = cluster
         .client("service/aegis")
         .lease_grant(3_600)
@@ -186,7 +188,7 @@ async fn etcdctl_as_the_owner_and_as_another_user() {
         "{all}"
     );
 
-    // Root and the owner of the data directory keep everything.
+    // Root and the owner of the data directory have full access.
     let owner = User::new(OTHER_UID + 1, &cluster);
     owner.refused(&format!("get {SECRET}"), KeyReserved);
     std::os::unix::fs::chown(cluster.members[0].dir.join("data"), Some(owner.uid), None).unwrap();
@@ -204,13 +206,14 @@ async fn etcdctl_as_the_owner_and_as_another_user() {
         owner.ok(line);
     }
 
-    // etcd's roles narrow what a way in allows; they never widen it.
+    // etcd's roles can only restrict the access that the connection has. They never extend it.
     other.ok("--user root:secret put /app/a 2");
     other.refused(&format!("--user root:secret get {SECRET}"), KeyReserved);
     other.refused("--user root:secret auth disable", OwnerRequired);
 }
 
-/// Each method with a request, and the refusal that another user gets for it. Watch is tested with etcdctl.
+/// A request for each method, with the error that another user should get. Watch is tested with etcdctl
+/// instead.
 fn requests(held: i64) -> Vec<(&'static str, Value, Option<OpError>)> {
     let secret = base64(SECRET);
     let own = base64("/app/a");
@@ -322,7 +325,7 @@ async fn another_user_cannot_use_up_the_quota() {
     let other = User::new(OTHER_UID, &cluster);
     let output = fed(other.etcdctl_command("put /app/big"), &"x".repeat(QUOTA / 2));
     assert!(output.status.success(), "{}", text(&output));
-    // The owner's write of this size would be accepted, and end above the quota.
+    // The owner could make a write of this size, although it would exceed the quota.
     let output = fed(other.etcdctl_command("put /app/more"), &"x".repeat(QUOTA * 2 / 3));
     assert!(text(&output).contains(SpaceReserved.text()), "{}", text(&output));
     cluster.client("service/aegis").put(SECRET, "new").await.unwrap();

@@ -1,4 +1,5 @@
-//! Real processes: members come, learn, are promoted, move, are replaced, lose their disks, and go, under load.
+//! Membership changes with real processes under write load: adding learners, promoting, moving, replacing and
+//! removing members, and disk loss.
 
 use std::{
     collections::BTreeMap,
@@ -20,7 +21,7 @@ use test_env::wait;
 use tokio::time::{Instant, sleep};
 use tonic::{Status, transport::Channel};
 
-/// etcd's Cluster service of one member, as etcdctl uses it.
+/// A client for one member's Cluster service, used in the same way as by etcdctl.
 struct Admin(ClusterClient<Channel>);
 
 type Members = Vec<pb::Member>;
@@ -73,7 +74,8 @@ fn refusal<T: std::fmt::Debug>(outcome: Result<T, Status>) -> String {
     outcome.unwrap_err().message().to_owned()
 }
 
-/// Waits until all members have started, by what the list says.
+/// Waits until all members have published their attributes, and returns their ids by name. The member list is
+/// read from member `via`.
 async fn published(cluster: &Cluster, through: usize) -> BTreeMap<String, u64> {
     let mut admin = Admin::of(cluster, through).await;
     let mut ids = BTreeMap::new();
@@ -92,7 +94,8 @@ async fn published(cluster: &Cluster, through: usize) -> BTreeMap<String, u64> {
     ids
 }
 
-/// Members of the configuration have names before they are published; their logs say when they are.
+/// Checks the logs, because a member from the initial configuration is listed with its name before it has
+/// published its attributes.
 fn published_in_log(cluster: &Cluster) -> bool {
     let running = cluster.members.iter().filter(|member| member.runs());
     running
@@ -114,10 +117,10 @@ async fn promote(cluster: &Cluster, through: usize, id: u64) {
     .await;
 }
 
-/// Adds a member as a learner, starts it, and makes it a voter.
+/// Adds a member as a learner, starts it, and promotes it to a voter.
 async fn grow(cluster: &mut Cluster, member: usize, through: usize) -> u64 {
     let mut admin = Admin::of(cluster, through).await;
-    // It is refused until the member that was added last has been heard.
+    // The request is refused until the previously added member has been in contact.
     let (id, _) = wait::until_async("the member is added", PATIENCE, async || {
         let added = admin.add(&url(cluster, member), true).await;
         added.map_err(|error| format!("{error}\n{}", cluster.logs()))
@@ -129,7 +132,7 @@ async fn grow(cluster: &mut Cluster, member: usize, through: usize) -> u64 {
     id
 }
 
-/// Appends one key after the other until it is stopped.
+/// Background load that writes consecutively numbered keys until it is stopped.
 struct Appender {
     tasks: Tasks,
     acknowledged: Arc<AtomicU64>,
@@ -147,7 +150,7 @@ impl Appender {
         tasks.spawn("appender", Kind::Background, async move {
             while !stop.is_stopping() {
                 let n = done.load(Ordering::SeqCst);
-                // An unknown outcome is made certain by putting the same again.
+                // After an error the outcome is unknown, so the same put is retried.
                 match client.put(format!("load/{n:06}"), n.to_string()).await {
                     Ok(_) => drop(done.fetch_add(1, Ordering::SeqCst)),
                     Err(_) => sleep(Duration::from_millis(20)).await,
@@ -168,7 +171,7 @@ impl Appender {
         eventually("writes are acknowledged", async || self.count() >= before + 10).await;
     }
 
-    /// Stops, and looks on each of the members for everything that was acknowledged.
+    /// Stops writing, and checks that each of `members` has every acknowledged write.
     async fn check(self, cluster: &Cluster, members: &[usize]) {
         self.goes_on().await;
         self.tasks.stop("end of test");
@@ -215,7 +218,7 @@ async fn a_cluster_grows_from_one_to_five_under_load() {
     appender.goes_on().await;
     let mut admin = Admin::of(&cluster, 0).await;
 
-    // The first one step by step, with what is refused on the way.
+    // Add the first member step by step, and check the requests that must be refused at each step.
     let (id, members) = admin.add(&url(&cluster, 1), true).await.unwrap();
     let added = members.iter().find(|member| member.id == id).unwrap();
     assert!(added.is_learner && added.name.is_empty() && added.client_ur_ls.is_empty());
@@ -228,7 +231,7 @@ async fn a_cluster_grows_from_one_to_five_under_load() {
     cluster.members[1].start();
     let root = cluster.client("operator/root");
     let one = cluster.client_of(1, "operator/root");
-    eventually("the learner answers", async || {
+    eventually("the learner responds", async || {
         one.status().await[0]
             .1
             .as_ref()
@@ -247,7 +250,7 @@ async fn a_cluster_grows_from_one_to_five_under_load() {
     );
     cluster.ready().await;
     for member in 2..5 {
-        // Through any member: the leader is found.
+        // Any member accepts the request, not only the leader.
         grow(&mut cluster, member, member - 1).await;
         appender.goes_on().await;
     }
@@ -256,11 +259,11 @@ async fn a_cluster_grows_from_one_to_five_under_load() {
     cluster.ready().await;
     appender.check(&cluster, &[0, 1, 2, 3, 4]).await;
     assert_eq!(root.member_list().await.unwrap().len(), 5);
-    // Two of five may go.
+    // A cluster of five tolerates the loss of two members.
     cluster.members[0].kill();
     cluster.members[1].kill();
     let rest = cluster.client_of(4, "operator/root");
-    eventually("three of five go on", async || {
+    eventually("three of five members accept writes", async || {
         rest.put("after", "x").await.is_ok()
     })
     .await;
@@ -278,7 +281,7 @@ async fn every_member_is_replaced_in_turn_under_load() {
         let new = old + 3;
         let fresh = grow(&mut cluster, new, old).await;
         assert!(!ids.values().any(|id| *id == fresh));
-        // The leader too, asked of itself: it hands over first.
+        // Each member is asked to remove itself. If it is the leader, it transfers leadership first.
         let gone = ids[&format!("m{old}")];
         let mut admin = Admin::of(&cluster, old).await;
         let members = wait::until_async("the member is removed", PATIENCE, async || {
@@ -316,7 +319,10 @@ async fn a_member_that_lost_its_disk_stops_and_comes_back_as_a_new_one() {
         code != Some(0) && said.contains("is not the one that the cluster knows"),
         "{said}"
     );
-    eventually("the cluster goes on", async || root.put("k", "2").await.is_ok()).await;
+    eventually("the cluster accepts writes", async || {
+        root.put("k", "2").await.is_ok()
+    })
+    .await;
 
     let mut admin = Admin::of(&cluster, through).await;
     let old = ids[&cluster.members[lost].name];
@@ -330,7 +336,7 @@ async fn a_member_that_lost_its_disk_stops_and_comes_back_as_a_new_one() {
     cluster.ready().await;
     let one = cluster.client_of(lost, "operator/root");
     assert_eq!(one.get("k").await.unwrap().unwrap().value, "2");
-    // Wiped again, this time as a member that joined.
+    // Wipe the disk again. This time the member is one that joined, rather than an initial member.
     published(&cluster, through).await;
     cluster.members[lost].kill();
     std::fs::remove_dir_all(cluster.members[lost].dir.join("data")).unwrap();
@@ -363,7 +369,7 @@ async fn what_would_harm_the_cluster_is_refused_and_a_member_moves() {
     let not_learner = "etcdserver: can only promote a learner member";
     assert_eq!(refusal(admin.promote(ids["m2"]).await), not_learner);
 
-    // Joining: not added, then added but without the token, then with it.
+    // Joining fails without the token, fails with it until the member has been added, and then succeeds.
     cluster.configure_joining(spare, "");
     let (code, said) = cluster.members[spare].run_to_end();
     assert!(code != Some(0) && said.contains("join token"), "{said}");
@@ -396,12 +402,12 @@ async fn what_would_harm_the_cluster_is_refused_and_a_member_moves() {
     cluster.members[1].start();
     cluster.ready().await;
 
-    // One is down: what needs it is refused, its own removal is not.
+    // While a member is down, changes that would need it for a quorum are refused, but it can be removed.
     cluster.members[1].kill();
-    // Until its silence is noticed an addition would be made.
+    // Wait until the failure is detected, because an addition would succeed before that.
     sleep(Duration::from_secs(4)).await;
     let unhealthy = "etcdserver: unhealthy cluster";
-    eventually("its silence is noticed", async || {
+    eventually("the failure is detected", async || {
         admin
             .add("https://127.0.0.1:1", false)
             .await
@@ -412,13 +418,13 @@ async fn what_would_harm_the_cluster_is_refused_and_a_member_moves() {
     root.put("k", "1").await.unwrap();
     admin.remove(ids["m1"]).await.unwrap();
     root.put("k", "2").await.unwrap();
-    // It was down when it was removed, and hears of it from the others.
+    // The member was down when it was removed, so it learns of its removal from the others.
     let (code, said) = cluster.members[1].run_to_end();
     assert!(
         code != Some(0) && said.contains("was removed from the cluster"),
         "{said}"
     );
-    // Removed and added again, in one term, under a new id each time.
+    // A member can be removed and added again within one term. It gets a new id.
     std::fs::remove_dir_all(cluster.members[1].dir.join("data")).unwrap();
     cluster.configure_joining(1, &format!("join_token_file = \"{}\"", file.display()));
     let (id, _) = admin.add(&url(&cluster, 1), false).await.unwrap();
@@ -428,7 +434,8 @@ async fn what_would_harm_the_cluster_is_refused_and_a_member_moves() {
     assert_eq!(published(&cluster, 0).await["m1"], id);
 }
 
-/// A member that was away while others came follows a leader that it has never heard of.
+/// A member that was down during a membership change must follow a leader that is missing from its own
+/// configuration.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_was_away_follows_a_leader_that_came_meanwhile() {
     let mut cluster = Cluster::start(4).await;
@@ -438,7 +445,7 @@ async fn a_member_that_was_away_follows_a_leader_that_came_meanwhile() {
     let through = (away + 1) % 4;
     cluster.members[away].kill();
     let id = grow(&mut cluster, spare, through).await;
-    eventually("the new one leads", async || {
+    eventually("the new member is the leader", async || {
         let leader = cluster.leader().await;
         let endpoint = format!("http://{}", cluster.members[leader].client);
         let channel = Channel::from_shared(endpoint).unwrap().connect().await.unwrap();
@@ -453,15 +460,19 @@ async fn a_member_that_was_away_follows_a_leader_that_came_meanwhile() {
     cluster.ready().await;
     let one = cluster.client_of(away, "operator/root");
     assert_eq!(one.get("k").await.unwrap().unwrap().value, "1");
-    // It counts: without two others it is one of three of five.
+    // With two other members killed, the restarted member is needed for a quorum of three out of five.
     for other in (0..4).filter(|n| ![away, through].contains(n)) {
         cluster.members[other].kill();
     }
     let rest = cluster.client_of(through, "operator/root");
-    eventually("it counts", async || rest.put("k", "2").await.is_ok()).await;
+    eventually("the restarted member completes a quorum", async || {
+        rest.put("k", "2").await.is_ok()
+    })
+    .await;
 }
 
-/// One voter becomes two at once: nothing works until the second one is there, and then everything does.
+/// Adds a second voter directly, without a learner phase. The cluster has no quorum until that voter has
+/// started.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_second_voter_joins_a_single_one() {
     let mut cluster = Cluster::start(1).await;
@@ -485,7 +496,7 @@ async fn a_second_voter_joins_a_single_one() {
     assert_eq!(one.get("k").await.unwrap().unwrap().value, "1");
 }
 
-/// The digest that the documentation tells people to make.
+/// Computes the token's digest with the command that the documentation gives.
 fn sha256_of(text: &str) -> Option<String> {
     let shell = format!("printf %s {text} | sha256sum");
     let out = std::process::Command::new("sh")
@@ -496,7 +507,7 @@ fn sha256_of(text: &str) -> Option<String> {
     Some(text.split_whitespace().next()?.to_owned())
 }
 
-/// Highest memory that a process has had, MiB.
+/// Returns the peak resident memory of a process, in MiB.
 fn peak_mib(pid: u32) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let line = status
@@ -506,8 +517,8 @@ fn peak_mib(pid: u32) -> u64 {
     line.split_whitespace().next().unwrap().parse::<u64>().unwrap() / 1024
 }
 
-/// Waits until so much of a snapshot has arrived. What an interrupted one left is deleted first: growth counts from the
-/// least that was seen.
+/// Waits until `member` has received `mib` MiB of a snapshot. The member first deletes the remains of an
+/// interrupted transfer, so growth is measured from the smallest size observed.
 async fn arrives(cluster: &Cluster, member: usize, mib: u64) {
     let state = cluster.members[member].dir.join("data/state");
     let mut least = u64::MAX;
@@ -525,7 +536,7 @@ async fn arrives(cluster: &Cluster, member: usize, mib: u64) {
     }
 }
 
-/// Bytes below a folder.
+/// Returns the total size of the files under `dir`.
 fn folder_bytes(dir: &std::path::Path) -> u64 {
     let Ok(entries) = std::fs::read_dir(dir) else {
         return 0;
@@ -547,7 +558,7 @@ async fn a_large_snapshot_survives_kills_at_both_ends_in_little_memory() {
     let spare = cluster.spare();
     published(&cluster, 0).await;
     let root = cluster.client_of(0, "operator/root").with_deadline(PATIENCE);
-    // The engine compresses.
+    // Use pseudo-random data, because the storage engine compresses values.
     let mut random = 1_u64;
     let value: String = (0..16 << 10)
         .map(|_| {
@@ -572,14 +583,18 @@ async fn a_large_snapshot_survives_kills_at_both_ends_in_little_memory() {
     eventually("the leader is back", async || root.put("back", "x").await.is_ok()).await;
     promote(&cluster, 0, id).await;
     let one = cluster.client_of(spare, "operator/root").with_deadline(PATIENCE);
-    eventually("it serves", async || one.get("big/00000/00").await.is_ok()).await;
+    eventually("the new member serves reads", async || {
+        one.get("big/00000/00").await.is_ok()
+    })
+    .await;
     for n in [0, mib / 2, mib - 1] {
         let kv = one.get(format!("big/{n:05}/63")).await.unwrap().unwrap();
         assert!(kv.value.starts_with(format!("{n} ").as_bytes()) && kv.value.len() > 16 << 10);
     }
     let peak = peak_mib(cluster.members[spare].pid());
     println!("{mib} MiB arrived in at most {peak} MiB of memory");
-    // Caches, memtables and the window; far from the whole.
+    // The limit allows for caches, memtables and the transfer window, but not for buffering the whole
+    // snapshot.
     assert!(peak < 125, "{peak} MiB");
 }
 
@@ -592,7 +607,7 @@ async fn a_leader_with_a_slow_disk_hands_over_and_one_with_a_failing_disk_ends()
     let slow = cluster.leader().await;
     let fault = cluster.members[slow].dir.join(FAULT);
     std::fs::write(&fault, "slow 350").unwrap();
-    wait::until_async("the slow leader hands over", PATIENCE * 2, async || {
+    wait::until_async("the slow leader transfers leadership", PATIENCE * 2, async || {
         let log = cluster.members[slow].log();
         wait::require(
             log.contains("transferring leadership: this member's disk is slow"),
@@ -601,7 +616,7 @@ async fn a_leader_with_a_slow_disk_hands_over_and_one_with_a_failing_disk_ends()
     })
     .await;
     let mut leader = slow;
-    eventually("another one leads", async || {
+    eventually("another member is the leader", async || {
         leader = cluster.leader().await;
         leader != slow
     })

@@ -1,5 +1,5 @@
-//! npm's package `etcd3`, unmodified, against three members over TLS with users and roles on. Skipped, with a line that says so, where node or
-//! npm are not installed or the package cannot be had.
+//! Runs the unmodified npm package `etcd3` against three members, with TLS and authentication enabled. If
+//! node or npm is missing, or the package cannot be fetched, the test prints a message and is skipped.
 
 use std::{
     path::{Path, PathBuf},
@@ -11,16 +11,14 @@ use test_env::wait;
 
 use crate::common::Cluster;
 
-/// The tour and what it needs.
+/// The test script and its npm manifests.
 const FILES: [&str; 3] = ["package.json", "package-lock.json", "tour.js"];
 
-/// Steps of the tour.
+/// Number of steps in `tour.js`. Each prints one `ok` line.
 const STEPS: usize = 10;
 
-/// How long fetching the packages may take.
 const INSTALL_LIMIT: Duration = Duration::from_secs(120);
 
-/// How long the tour may take.
 const TOUR_LIMIT: Duration = Duration::from_secs(180);
 
 #[tokio::test(flavor = "multi_thread")]
@@ -52,7 +50,8 @@ async fn the_whole_tour() {
     );
 }
 
-/// The package and what it needs, exactly as the lock file has them, without running anything of theirs.
+/// Installs the package and its dependencies at the versions in the lock file, without running their install
+/// scripts.
 fn install(folder: &Path) -> Result<(), String> {
     for program in ["node", "npm"] {
         let found = Command::new(program).arg("--version").output();
@@ -73,7 +72,7 @@ fn install(folder: &Path) -> Result<(), String> {
         return Ok(());
     }
     let (_, errors) = texts(&out);
-    // A lock file that does not fit is the project's own mistake; only what cannot be fetched is the machine's.
+    // An inconsistent lock file is a bug in this project and fails the test. A failed download only skips it.
     let code = errors.lines().find(|line| line.contains("code E")).unwrap_or("");
     assert!(
         !code.contains("EUSAGE") && !code.contains("EINTEGRITY"),
@@ -85,7 +84,8 @@ fn install(folder: &Path) -> Result<(), String> {
     ))
 }
 
-/// Runs a command to its end, or kills it at the limit. Files take its output, so that a full pipe never stops it.
+/// Runs a command to completion, or kills it after `limit`. Output goes to files, so that a full pipe cannot
+/// block the command.
 fn limited(mut command: Command, folder: &Path, limit: Duration) -> Result<Output, String> {
     let name = command.get_program().to_string_lossy().into_owned();
     let said = folder.join("said");
@@ -100,7 +100,7 @@ fn limited(mut command: Command, folder: &Path, limit: Duration) -> Result<Outpu
         let _ = child.kill();
         let _ = child.wait();
         let said = std::fs::read_to_string(&said).unwrap();
-        return Err(format!("{name} had no end after {limit:?}; it said: {said}"));
+        return Err(format!("{name} did not finish within {limit:?}; output: {said}"));
     };
     Ok(Output {
         status,

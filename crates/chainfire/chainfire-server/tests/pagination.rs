@@ -1,4 +1,5 @@
-//! A list in pages, as Kubernetes reads it: each page continues after the last key, at the first page's revision.
+//! Paginated listing as Kubernetes does it: each page starts after the previous page's last key, and is read
+//! at the first page's revision.
 
 use chainfire_client::wire::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, kv_client::KvClient,
@@ -63,7 +64,8 @@ async fn every_page_has_the_keys_and_the_count_of_the_first_revision() {
         assert_eq!(page.more, first + LIMIT < KEYS);
         assert_eq!(page.header.as_ref().unwrap().revision, now);
         request = page_after(&page, revision);
-        // The second page is read while its revision is still the newest.
+        // Start writing only after the second page, so that one page is read while its revision is still the
+        // latest.
         if first > 0 {
             let delete = DeleteRangeRequest {
                 key: key(first + LIMIT).into(),

@@ -1,5 +1,6 @@
-//! Backup, restore, and the recovery from a lost majority: nothing acknowledged is lost that could be kept, and nothing
-//! old is ever taken for new.
+//! Backup, restore, and recovery from the loss of a majority. Every acknowledged write that the survivor
+//! holds must be preserved, and a revision of the old cluster must never be mistaken for one of the new
+//! cluster.
 
 use std::{
     collections::BTreeMap,
@@ -26,7 +27,7 @@ use tokio::time::{sleep, timeout};
 
 const ACCOUNTS: usize = 8;
 const MONEY: i64 = 100;
-/// Writers when the disks are lost.
+/// Number of concurrent writers at the moment when the disks are lost.
 const WORKERS: usize = 16;
 
 fn account(n: usize) -> String {
@@ -68,7 +69,7 @@ const RESTORE: RestoreOptions = RestoreOptions {
     token: None,
 };
 
-/// Files are read and engines opened: not on the runtime's threads.
+/// Runs an offline operation on the blocking pool, because it reads files and opens storage engines.
 async fn offline<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     tokio::task::spawn_blocking(work).await.unwrap()
 }
@@ -80,13 +81,17 @@ async fn backup(client: &Client, file: &Path) -> BackupInfo {
     while let Some((piece, remaining)) = pieces.next().await.unwrap() {
         assert!(piece.len() <= 32 << 10);
         if let Some(left) = left {
-            assert_eq!(left, piece.len() as u64 + remaining, "the remainder is exact");
+            assert_eq!(
+                left,
+                piece.len() as u64 + remaining,
+                "the remaining byte count is exact"
+            );
         }
         left = Some(remaining);
         bytes.extend_from_slice(&piece);
     }
     assert_eq!(left, Some(0));
-    assert_eq!(bytes.len() % 512, 32, "what etcd's clients check");
+    assert_eq!(bytes.len() % 512, 32, "etcd's clients require this length");
     std::fs::write(file, bytes).unwrap();
     let file = file.to_owned();
     offline(move || check_backup(&file).unwrap()).await
@@ -98,7 +103,7 @@ async fn open_accounts(client: &Client) {
     }
 }
 
-/// Moves money between accounts until told to stop. The sum never changes, at any revision.
+/// Transfers money between accounts until `stop` is set. The total is the same at every revision.
 async fn transfer(client: Client, seed: usize, stop: Arc<AtomicBool>) {
     let mut step = seed;
     while !stop.load(Ordering::Relaxed) {
@@ -132,7 +137,8 @@ async fn sum(client: &Client) -> i64 {
     listing.kvs.iter().map(|kv| number(&kv.value)).sum()
 }
 
-/// A watcher that resumes after `revision` of the old cluster is told that it is compacted, on every member.
+/// Asserts that every member reports a compaction to a watcher that resumes after `revision` of the old
+/// cluster.
 async fn is_compacted_for_old_watchers(cluster: &Cluster, revision: i64) {
     for n in 0..cluster.members.len() {
         let client = cluster.client_of(n, "operator/root");
@@ -204,10 +210,11 @@ async fn backups_under_load_are_consistent_and_restore_one_or_three_members() {
     stop.store(true, Ordering::Relaxed);
     assert!(
         infos.last().unwrap().1.revision > infos[0].1.revision,
-        "there was load"
+        "writes were committed between the backups"
     );
     let id_before = cluster_id(&cluster).await;
-    // The newest that clients know, past every backup: what comes after the backups is lost with them.
+    // The newest revision that a client has seen. It is later than every backup, so the restore loses this
+    // write.
     let newest = root.put("after", "x").await.unwrap().revision;
     kill_all(&mut cluster);
 
@@ -218,7 +225,7 @@ async fn backups_under_load_are_consistent_and_restore_one_or_three_members() {
         let all = configs(&cluster);
         let from = file.clone();
         let restored = offline(move || {
-            // One by one, as on three machines.
+            // Restore each member separately, as an operator would on three hosts.
             let mut last = None;
             for one in all {
                 last = Some(offline::restore(&from, &[one], &RESTORE).unwrap());
@@ -248,7 +255,7 @@ async fn backups_under_load_are_consistent_and_restore_one_or_three_members() {
     }
     a_repeated_restore_changes_nothing(&cluster, &infos[5].0).await;
 
-    // The same file for a cluster of one.
+    // Restore the same backup into a single-member cluster.
     let mut single = Cluster::start(1).await;
     kill_all(&mut single);
     let one = configs(&single);
@@ -307,7 +314,7 @@ async fn every_damage_of_a_backup_is_refused() {
         let refused = |bytes: &[u8], what: &str| {
             std::fs::write(&bad, bytes).unwrap();
             let error = check_backup(&bad).expect_err(what).to_string();
-            assert!(error.contains("bad"), "the file is named: {error}");
+            assert!(error.contains("bad"), "the error must name the file: {error}");
         };
         for at in 0..sound.len() {
             let mut bytes = sound.clone();
@@ -324,7 +331,7 @@ async fn every_damage_of_a_backup_is_refused() {
             let longer = [sound.clone(), vec![0; more]].concat();
             refused(&longer, &format!("{more} bytes more"));
         }
-        // Not by accident: a whole sector taken out, with the length still plausible.
+        // Remove a whole sector, so that the length check alone cannot detect the damage.
         let hole = [&sound[..512], &sound[1024..]].concat();
         refused(&hole, "a sector is missing");
         std::fs::write(&bad, &sound).unwrap();
@@ -344,7 +351,7 @@ async fn two_of_three_disks_lost_under_load_and_one_command_brings_everything_ba
     let acked = load(&cluster, leader).await;
     kill_all(&mut cluster);
     let newest = acked.values().copied().max().unwrap();
-    // Two disks are gone: one empty, one with rubbish on it.
+    // Lose two disks: one is wiped, and the other's Raft files are overwritten.
     let one = (leader + 1) % 3;
     let two = (leader + 2) % 3;
     std::fs::remove_dir_all(data_of(&cluster, one)).unwrap();
@@ -389,7 +396,7 @@ async fn two_of_three_disks_lost_under_load_and_one_command_brings_everything_ba
     members_agree(&cluster).await;
     assert_ne!(cluster_id(&cluster).await, id_before);
 
-    // A second life can be lost, too; this time one member goes on alone.
+    // A recovered cluster can be recovered again. This time a single member continues alone.
     kill_all(&mut cluster);
     let alone = vec![config(&cluster, one)];
     let recovered = offline(move || offline::recover(&alone, &recover_options("life3")).unwrap()).await;
@@ -401,8 +408,8 @@ async fn two_of_three_disks_lost_under_load_and_one_command_brings_everything_ba
     assert_eq!(single.member_list().await.unwrap().len(), 1);
 }
 
-/// Puts through the leader from many clients, until the cluster is killed under them; what was acknowledged, at which
-/// revision.
+/// Writes through the leader from many clients, and kills all members while the writes are in flight. Returns
+/// the revision of each acknowledged key.
 async fn load(cluster: &Cluster, leader: usize) -> BTreeMap<String, i64> {
     let acked = Arc::new(Mutex::new(BTreeMap::new()));
     let tasks = Tasks::new();
@@ -425,12 +432,16 @@ async fn load(cluster: &Cluster, leader: usize) -> BTreeMap<String, i64> {
             Ok(())
         });
     }
-    eventually("there is load", async || acked.lock().unwrap().len() > 500).await;
-    // Killed in the middle, and only then looked at: the survivor may have more than was acknowledged, never less.
+    eventually("enough writes are acknowledged", async || {
+        acked.lock().unwrap().len() > 500
+    })
+    .await;
+    // Kill the members mid-write, and read the acknowledgements only afterwards. The survivor may hold more
+    // than was acknowledged, but never less.
     for member in &cluster.members {
         member.signal(nix::sys::signal::Signal::SIGKILL);
     }
-    // Nobody may be left who would go on with the next life.
+    // Wait for all writers to stop, so that none of them writes to the recovered cluster.
     eventually("all writers have given up", async || {
         ended.load(Ordering::Relaxed) == WORKERS
     })
@@ -486,10 +497,12 @@ async fn a_living_cluster_is_not_recovered_by_mistake() {
     );
 }
 
-/// Tells a started copy of this binary to recover, and where.
+/// Environment variable that makes a child process run a recovery. It holds the members' configuration paths,
+/// separated by colons.
 const RECOVER: &str = "CHAINFIRE_TEST_RECOVER";
 
-/// Not a test: the body of a process that recovers and is killed. Does nothing when the tests run.
+/// Entry point of the child process that runs a recovery and gets killed. It does nothing in a normal test
+/// run.
 #[test]
 #[ignore = "entry point of a child process"]
 fn recovering_process() {
@@ -503,7 +516,8 @@ fn recovering_process() {
         .collect();
     let life = format!("life-{}", std::process::id());
     match offline::recover(&configs, &recover_options(&life)) {
-        // One killed between its last step and its exit had done everything: two of the three folders were gone.
+        // `MajorityLeft` means that an earlier attempt was killed after its last step. It must have completed
+        // the recovery, because two of the three data directories were missing before.
         Ok(_) | Err(OfflineError::MajorityLeft { sound: 3, .. }) => {}
         Err(error) => panic!("{error}"),
     }
@@ -539,7 +553,7 @@ async fn a_recovery_killed_at_any_moment_is_completed_by_the_next() {
             .unwrap()
     };
     let mut kills = 0;
-    // Ever later, until one is through before its kill.
+    // Kill each attempt later than the previous one, until an attempt finishes in time.
     let mut life = Duration::from_millis(20);
     for attempt in 1..60 {
         let mut child = start();
@@ -561,7 +575,7 @@ async fn a_recovery_killed_at_any_moment_is_completed_by_the_next() {
             break;
         }
         kills += 1;
-        // The survivor's folder is always whole: the old one or the new one.
+        // The survivor's data directory is always intact, in either its old or its new version.
         let survivor = config(&cluster, leader);
         let found = offline(move || offline::inspect(&survivor)).await;
         assert_eq!(

@@ -1,6 +1,7 @@
-//! Many watchers and many leases against real members. What must hold at any size is asserted; figures are printed.
+//! Scale tests with many watchers and many leases against real members. They assert the properties that must
+//! hold at any size, and print the measurements.
 //!
-//! By default the sizes are small. `./test --full` takes those of docs/benchmarks.md.
+//! The default sizes are small. `./test --full` uses the sizes in docs/benchmarks.md.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -40,21 +41,21 @@ fn sized(small: usize, large: usize) -> usize {
     if full() { large } else { small }
 }
 
-/// A connection of its own.
+/// Creates a channel that has its own connection.
 fn connect(address: &str) -> Channel {
     Endpoint::from_shared(format!("http://{address}"))
         .unwrap()
         .connect_lazy()
 }
 
-/// A value of a process in /proc/PID/status, KiB.
+/// Returns the resident memory of a process, in KiB.
 fn resident_kib(pid: u32) -> usize {
     let text = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let line = text.lines().find(|line| line.starts_with("VmRSS:")).unwrap();
     line.split_whitespace().nth(1).unwrap().parse().unwrap()
 }
 
-/// CPU time of a process so far.
+/// Returns the CPU time that a process has used, or zero if it has exited.
 fn cpu(pid: u32) -> Duration {
     let Ok(text) = std::fs::read_to_string(format!("/proc/{pid}/stat")) else {
         return Duration::ZERO;
@@ -64,7 +65,7 @@ fn cpu(pid: u32) -> Duration {
     Duration::from_millis(ticks * 10)
 }
 
-/// p50 and p99.
+/// Formats the p50 and p99 of `times`.
 fn show(times: &mut [Duration]) -> String {
     if times.is_empty() {
         return "no samples".to_owned();
@@ -107,7 +108,7 @@ fn create(id: i64, key: &str, range_end: &str, start_revision: i64) -> WatchRequ
 
 type Watching = (mpsc::Sender<WatchRequest>, Streaming<pb::WatchResponse>);
 
-/// Opens a stream with these watchers and waits until all exist.
+/// Opens a watch stream, and waits until each of `watchers` has been created on it.
 async fn watch(channel: &Channel, watchers: Vec<WatchRequest>) -> Watching {
     let (asks, queue) = mpsc::channel(16);
     let mut stub = WatchClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
@@ -124,20 +125,24 @@ async fn watch(channel: &Channel, watchers: Vec<WatchRequest>) -> Watching {
     (asks, replies)
 }
 
-/// What the watchers that read were told: watcher, revisions in order; and how long each event took.
+/// The events received by the watchers that read their streams.
 #[derive(Default)]
 struct Told {
+    /// The revisions that each watcher received, in order, by watch id.
     revisions: Mutex<BTreeMap<i64, Vec<i64>>>,
+    /// The time from each put to the arrival of its event.
     took: Mutex<Vec<Duration>>,
     events: AtomicUsize,
 }
 
-/// Reads a stream to its end. Values begin with the time of sending, microseconds since `start`.
+/// Records the events of a stream until it ends. Each value begins with the time at which it was sent, in
+/// microseconds since `start`.
 async fn listen((_asks, mut replies): Watching, told: Arc<Told>, start: Instant) {
     while let Ok(Some(reply)) = replies.message().await {
         let now = start.elapsed();
         let count = reply.events.len();
-        let (mut revisions, mut took) = (told.revisions.lock().unwrap(), told.took.lock().unwrap());
+        let mut revisions = told.revisions.lock().unwrap();
+        let mut took = told.took.lock().unwrap();
         for event in reply.events {
             let kv = event.kv.unwrap();
             let sent = u64::from_be_bytes(kv.value[..8].try_into().unwrap());
@@ -149,7 +154,7 @@ async fn listen((_asks, mut replies): Watching, told: Arc<Told>, start: Instant)
     }
 }
 
-/// Writes `count` revisions, many at a time.
+/// Writes `count` revisions concurrently.
 async fn history(address: &str, count: usize) {
     let kv = KvClient::new(connect(address));
     stream::iter(0..count)
@@ -162,7 +167,7 @@ async fn history(address: &str, count: usize) {
         .await;
 }
 
-/// Puts one after the other; how long each took and which revision it made.
+/// Performs `count` puts in sequence. Returns the latency of each put, and its key and revision.
 async fn timed_puts(
     kv: &mut KvClient<Channel>,
     count: usize,
@@ -182,16 +187,15 @@ async fn timed_puts(
     (times, made)
 }
 
-/// Watchers on one stream.
 const PER_STREAM: usize = 10;
-/// Streams on one connection.
 const PER_CONNECTION: usize = 100;
-/// The watcher that hears of everything.
+/// Id of the watcher that watches all keys under `w/`.
 const ALL: i64 = 1_000_000;
-/// What SPECIFICATION.md states: a stream, its watchers, and a stuck client, KiB; and what does not depend on them
-/// (ring, engine, allocator), with room for unoptimised builds.
+/// Memory budget for one stream and its watchers, from SPECIFICATION.md.
 const STREAM_KIB: usize = 40;
+/// Memory budget for a client that has stopped reading, from SPECIFICATION.md.
 const STUCK_KIB: usize = 384;
+/// Fixed memory budget (event ring, engine, allocator), with a margin for unoptimised builds.
 const BASE_KIB: usize = 128 << 10;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -234,7 +238,7 @@ async fn stuck_and_lagging_watchers_cost_others_nothing_and_little_memory() {
         listen(everything, all_told, start).await;
         Ok(())
     });
-    // Who does not read: each on a connection of its own, and each of its watchers wants everything.
+    // Stuck clients never read. Each has its own connection, and each of its watchers matches every event.
     let mut stuck_streams = Vec::new();
     for _ in 0..stuck {
         let creates = (1..=10).map(|id| create(id, "w/", "w0", 0)).collect();
@@ -242,7 +246,7 @@ async fn stuck_and_lagging_watchers_cost_others_nothing_and_little_memory() {
     }
     let idle_watchers = resident_kib(pid);
 
-    // One that begins with the first revision.
+    // The lagging watcher starts at the first revision.
     let (_asks, mut lagging) = watch(&connect(&address), vec![create(1, "load/", "load0", 2)]).await;
     let lag_started = Instant::now();
     let caught_up = Arc::new(AtomicUsize::new(0));
@@ -275,7 +279,7 @@ async fn stuck_and_lagging_watchers_cost_others_nothing_and_little_memory() {
     .await;
     let after = resident_kib(pid);
 
-    // Every event exactly once, in order, to who wants it.
+    // Each watcher must receive every matching event exactly once, in order.
     let mut expected: BTreeMap<i64, Vec<i64>> = BTreeMap::new();
     for (key, revision) in &made {
         let id: i64 = key[2..].parse::<i64>().unwrap() + 1;
@@ -285,10 +289,10 @@ async fn stuck_and_lagging_watchers_cost_others_nothing_and_little_memory() {
     assert_eq!(*told.revisions.lock().unwrap(), expected);
     wait::until_async("all watchers catch up", PATIENCE * 10, async || {
         let done = caught_up.load(Ordering::SeqCst);
-        wait::require(done >= behind, || format!("{done} have"))
+        wait::require(done >= behind, || format!("{done} events received"))
     })
     .await;
-    println!("put beside nobody: {}", show(&mut idle));
+    println!("put without watchers: {}", show(&mut idle));
     let still_behind = still_behind.into_inner();
     println!(
         "put beside {watchers} watchers while one catches up: {}, after it: {}",
@@ -306,7 +310,7 @@ async fn stuck_and_lagging_watchers_cost_others_nothing_and_little_memory() {
     let bound = BASE_KIB + streams * STREAM_KIB + stuck * STUCK_KIB;
     assert!(after <= before + bound, "{after} KiB, {before} before");
 
-    // The stuck read at last: nothing is lost.
+    // When a stuck client finally reads, it must receive every event.
     let (_asks, replies) = stuck_streams.first_mut().unwrap();
     let mut heard: BTreeMap<i64, Vec<i64>> = BTreeMap::new();
     while heard.values().map(Vec::len).sum::<usize>() < 10 * puts {
@@ -328,18 +332,19 @@ async fn stuck_and_lagging_watchers_cost_others_nothing_and_little_memory() {
     assert!(tasks.finished(PATIENCE).await);
 }
 
-/// What is known of the leases that are kept.
+/// Shared bookkeeping for the leases that the test keeps alive.
 struct Kept {
     ttl: Duration,
-    /// When the last renewal that was confirmed had been sent.
+    /// For each lease, the time at which its last confirmed renewal was sent.
     renewed: Mutex<Vec<Instant>>,
+    /// Descriptions of the leases that expired before their TTL had passed. Any entry fails the test.
     early: Mutex<Vec<String>>,
-    /// Not renewed in time by this test itself, on a machine that is too busy.
+    /// Leases that expired because the test itself renewed them too late, on an overloaded host.
     missed: Mutex<BTreeSet<usize>>,
     renewals: AtomicUsize,
 }
 
-/// Ids of kept leases begin here, those of abandoned ones at 1.
+/// First id of the renewed leases. The ids of abandoned leases start at 1.
 const KEPT_FROM: usize = 1_000_000;
 
 fn kept_id(place: usize) -> i64 {
@@ -359,7 +364,8 @@ async fn grant(address: &str, ids: impl Iterator<Item = i64>, ttl_s: i64) {
         .await;
 }
 
-/// Renews a share of the leases through whichever member answers, each every third of its time.
+/// Renews each of the given leases once every third of its TTL. Moves on to the next member whenever the
+/// stream fails.
 async fn keep(endpoints: Vec<String>, first: usize, places: Vec<usize>, kept: Arc<Kept>) {
     let pace = kept.ttl / 3 / u32::try_from(places.len()).unwrap();
     let mut endpoint = first;
@@ -388,7 +394,7 @@ async fn keep(endpoints: Vec<String>, first: usize, places: Vec<usize>, kept: Ar
             }
         };
         let hear = async {
-            // Longer than an election; a paused member answers nothing.
+            // A paused member never responds, so time out. The timeout is longer than an election.
             while let Ok(Ok(Some(reply))) = timeout(Duration::from_secs(2), replies.message()).await {
                 let (place, sent) = asked.lock().unwrap().pop_front().unwrap();
                 assert_eq!(reply.id, kept_id(place));
@@ -414,8 +420,9 @@ async fn keep(endpoints: Vec<String>, first: usize, places: Vec<usize>, kept: Ar
     }
 }
 
-/// The time of a put, after a pause. All figures beside leases are taken at this pace: a member that was idle for a moment answers later
-/// than one in a run of puts, leases or not.
+/// Sleeps briefly, then measures the latency of one put. All lease measurements use this pace so that they
+/// are comparable: with or without leases, a briefly idle member responds more slowly than one that handles
+/// back-to-back puts.
 async fn paced_put(kv: &mut KvClient<Channel>) -> Option<Duration> {
     sleep(Duration::from_millis(test_env::size(50, 10))).await;
     let put = pb::PutRequest {
@@ -428,7 +435,7 @@ async fn paced_put(kv: &mut KvClient<Channel>) -> Option<Duration> {
     Some(sent.elapsed())
 }
 
-/// Through a follower.
+/// Measures paced puts through a follower.
 async fn paced_puts(cluster: &Cluster) -> Vec<Duration> {
     let mut kv = KvClient::new(connect(&cluster.members[(cluster.leader().await + 1) % 3].client));
     let mut times = Vec::new();
@@ -441,7 +448,8 @@ async fn paced_puts(cluster: &Cluster) -> Vec<Duration> {
 async fn has_ended(address: &str, id: i64) -> bool {
     let mut stub = LeaseClient::new(connect(address));
     let asked = stub.lease_time_to_live(pb::LeaseTimeToLiveRequest { id, keys: false });
-    matches!(timeout(Duration::from_secs(5), asked).await, Ok(Ok(told)) if told.get_ref().ttl < 0)
+    let result = timeout(Duration::from_secs(5), asked).await;
+    result.is_ok_and(|reply| reply.is_ok_and(|reply| reply.get_ref().ttl < 0))
 }
 
 async fn living(address: &str) -> Option<BTreeSet<i64>> {
@@ -474,7 +482,7 @@ async fn leases_survive_their_leaders_and_end_when_nobody_renews_them() {
         missed: Mutex::default(),
         renewals: AtomicUsize::new(0),
     });
-    // In shares, each kept from its grant on.
+    // Grant the leases in batches, and start renewing each batch as soon as it is granted.
     let keepers = 12;
     for keeper in 0..keepers {
         let places: Vec<usize> = (keeper..kept_count).step_by(keepers).collect();
@@ -496,7 +504,7 @@ async fn leases_survive_their_leaders_and_end_when_nobody_renews_them() {
     }
     println!("{kept_count} leases granted in {:.1?}", granting.elapsed());
 
-    // Steady state: what keeping them costs.
+    // Measure the CPU cost of the renewals in the steady state.
     let members: Vec<u32> = cluster.members.iter().map(|member| member.pid()).collect();
     let used = |members: &[u32]| members.iter().map(|pid| cpu(*pid)).sum::<Duration>();
     let window = Duration::from_secs(sized(2, 20) as u64);
@@ -508,7 +516,7 @@ async fn leases_survive_their_leaders_and_end_when_nobody_renews_them() {
     println!("{renewals} renewals in {window:?}: {percent:.1} % of a core, three members together");
     let mut loaded = paced_puts(&cluster).await;
 
-    // Now the abandoned, and a leader that dies, and one that is paused for twice their time.
+    // Grant leases that are never renewed. Then kill one leader, and pause the next one for twice the TTL.
     grant(
         &endpoints[0],
         (1..=abandoned).map(|id| i64::try_from(id).unwrap()),
@@ -533,7 +541,8 @@ async fn leases_survive_their_leaders_and_end_when_nobody_renews_them() {
     let mut other_kv = KvClient::new(connect(&other));
     while paused.elapsed() < ttl * 2 || gone.is_none() {
         if gone.is_none() && listed.elapsed() > ttl / 60 {
-            // Not before the last one has ended: the list of all leases is work of its own.
+            // List the leases only after the last abandoned one has expired, because listing is itself
+            // expensive.
             if has_ended(&other, i64::try_from(abandoned).unwrap()).await
                 && living(&other)
                     .await
@@ -547,10 +556,10 @@ async fn leases_survive_their_leaders_and_end_when_nobody_renews_them() {
             Some(took) => beside_expiry.push(took),
             None => failed += 1,
         }
-        // With two changes of leader: twice the time, the elections, and room for a busy machine.
+        // With two leader changes, allow twice the TTL, plus time for the elections and for a busy host.
         assert!(
             all_granted.elapsed() < ttl * 2 + PATIENCE * 2,
-            "abandoned leases live on"
+            "abandoned leases did not expire"
         );
     }
     cluster.members[leader].signal(Signal::SIGCONT);
@@ -572,7 +581,7 @@ async fn leases_survive_their_leaders_and_end_when_nobody_renews_them() {
     assert!(kept.renewals.load(Ordering::Relaxed) > 0, "no lease was renewed");
     let early = kept.early.lock().unwrap().clone();
     assert!(early.is_empty(), "revoked early: {early:?}\n{}", cluster.logs());
-    // All that were renewed in time live, on every member.
+    // Every lease that was renewed in time must still exist, on every member.
     let missed = kept.missed.lock().unwrap().clone();
     println!("{} leases were renewed too late by this test", missed.len());
     for address in &endpoints {

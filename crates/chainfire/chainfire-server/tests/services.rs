@@ -1,5 +1,5 @@
-//! Locks, elections, ranges in pieces, the JSON gateway and the probes of a member. Where etcd is installed, the
-//! gateway's answers are compared with its own, byte by byte.
+//! Tests of locks, elections, streamed ranges, the JSON gateway and the health probes. If etcd is installed,
+//! the gateway's responses are compared with etcd's byte by byte.
 
 use std::{
     process::{Child, Command, Stdio},
@@ -75,7 +75,7 @@ async fn locks_are_taken_in_turn_and_given_up_with_the_call() {
     let second = lease(&channel).await;
     let held = locks.lock(request(first)).await.unwrap().into_inner();
     assert_eq!(held.key, format!("mutex/{first:x}"));
-    // Held already: the same key, at once.
+    // Locking again with the same lease returns the same key immediately.
     let again = timeout(PATIENCE, locks.lock(request(first)))
         .await
         .unwrap()
@@ -83,9 +83,9 @@ async fn locks_are_taken_in_turn_and_given_up_with_the_call() {
         .into_inner();
     assert_eq!(again.key, held.key);
 
-    // A caller that does not wait long enough leaves nothing behind.
+    // A waiter that cancels its call must not leave its key behind.
     let waiting = timeout(Duration::from_millis(500), locks.lock(request(second))).await;
-    assert!(waiting.is_err(), "two hold the lock");
+    assert!(waiting.is_err(), "two leases hold the lock");
     eventually("the candidate is withdrawn", async || {
         keys(&channel, "mutex/").await == 1
     })
@@ -94,7 +94,10 @@ async fn locks_are_taken_in_turn_and_given_up_with_the_call() {
     let mut waiter = locks.clone();
     let waiting = async { waiter.lock(request(second)).await.unwrap().into_inner() };
     let release = async {
-        eventually("the second waits", async || keys(&channel, "mutex/").await == 2).await;
+        eventually("the second lease is waiting", async || {
+            keys(&channel, "mutex/").await == 2
+        })
+        .await;
         let unlock = UnlockRequest {
             key: held.key.clone(),
         };
@@ -114,7 +117,7 @@ async fn locks_are_taken_in_turn_and_given_up_with_the_call() {
         (strange.code(), strange.message()),
         (Code::Unknown, "etcdserver: requested lease not found")
     );
-    // Nobody's lease: one is made.
+    // With lease 0, the server creates a lease.
     let session = LockRequest {
         name: "session".into(),
         lease: 0,
@@ -189,7 +192,7 @@ async fn an_election_has_one_leader_after_another() {
             .unwrap()
             .into_inner()
     };
-    // The observer may come first or second: it hears of the leader either way.
+    // The observer is notified of the leader whether it starts before or after the campaign.
     let (mut observed, won) = timeout(PATIENCE, async { tokio::join!(observed, won) })
         .await
         .unwrap();
@@ -203,7 +206,7 @@ async fn an_election_has_one_leader_after_another() {
     assert_eq!(next().await, "1");
     let own = won.leader.unwrap();
     assert_eq!(own.rev, won.header.unwrap().revision);
-    // The same candidate again, with another value: it is proclaimed.
+    // A second campaign by the current leader proclaims the new value.
     elections.campaign(campaign(one, "1b")).await.unwrap();
     assert_eq!(next().await, "1b");
     let proclaim = |leader: &epb::LeaderKey, value: &'static str| epb::ProclaimRequest {
@@ -216,7 +219,10 @@ async fn an_election_has_one_leader_after_another() {
     let mut second = elections.clone();
     let waiting = async { second.campaign(campaign(two, "2")).await.unwrap().into_inner() };
     let resign = async {
-        eventually("the second stands", async || keys(&channel, "e/").await == 2).await;
+        eventually("the second candidate is waiting", async || {
+            keys(&channel, "e/").await == 2
+        })
+        .await;
         let resign = epb::ResignRequest {
             leader: Some(own.clone()),
         };
@@ -297,7 +303,7 @@ async fn a_range_in_pieces_is_the_same_range() {
         let last = loop {
             let piece = stream.message().await.unwrap().unwrap().range_response.unwrap();
             let bytes: usize = piece.kvs.iter().map(|kv| kv.value.len()).sum();
-            assert!(bytes < 1_700_000, "a piece of {bytes} bytes");
+            assert!(bytes < 1_700_000, "a chunk of {bytes} bytes");
             kvs.extend(piece.kvs.clone());
             if piece.header.is_some() {
                 break piece;
@@ -352,7 +358,8 @@ async fn a_range_in_pieces_is_the_same_range() {
     assert_eq!(error.code(), Code::OutOfRange);
 }
 
-/// POSTs JSON; the HTTP status and the answer. Streams are read for a moment.
+/// Posts JSON, and returns the HTTP status and the response body. A streaming response is read for two
+/// seconds.
 fn curl(address: &str, path: &str, body: &str) -> (u16, String) {
     curl_with(address, path, &["-d", body])
 }
@@ -412,7 +419,7 @@ fn start_etcd(dir: &std::path::Path) -> Option<(Etcd, String)> {
     Some((Etcd(child), address))
 }
 
-/// What only one server can say is blanked.
+/// Removes the header values that differ between servers.
 fn blank(text: &str) -> String {
     let mut out = text.to_owned();
     for name in ["cluster_id", "member_id", "raft_term"] {
@@ -429,7 +436,7 @@ fn blank(text: &str) -> String {
     out
 }
 
-/// One call each: path and JSON. Played in order to both servers.
+/// Gateway requests, as path and JSON body, that are sent in this order to both Chainfire and etcd.
 const SCRIPT: &[(&str, &str)] = &[
     ("kv/put", r#"{"key":"YQ==","value":"Yg=="}"#),
     (
@@ -553,7 +560,7 @@ async fn the_gateway_speaks_etcds_json() {
                 let mine = curl(ours, &path, body);
                 let mut their = curl(theirs, &path, body);
                 if their.0 == 412 {
-                    // "Failed precondition" in etcd 3.4; 3.6 says 400.
+                    // etcd 3.4 maps "failed precondition" to 412, and 3.6 maps it to 400.
                     their.0 = 400;
                 }
                 if (mine.0, blank(&mine.1)) != (their.0, blank(&their.1)) {
@@ -605,7 +612,7 @@ async fn probes_are_etcds() {
     }
     let (_, metrics) = get("/metrics");
     assert!(metrics.contains("etcd_server_has_leader 1"), "{metrics}");
-    // What made the cluster ready was counted, how it ended too.
+    // The reads that waited for the cluster to be ready must have been counted, with their status code.
     let reads = "grpc_server_handled_total{grpc_code=\"OK\",grpc_method=\"Range\",grpc_service=\"etcdserverpb.KV\",\
                  grpc_type=\"unary\"} ";
     let reads = metrics.lines().find_map(|line| line.strip_prefix(reads));
@@ -613,11 +620,11 @@ async fn probes_are_etcds() {
 
     cluster.members[1].kill();
     cluster.members[2].kill();
-    eventually("it is not ready alone", async || {
+    eventually("the member is not ready without a quorum", async || {
         get("/readyz/linearizable_read").0 != 200
     })
     .await;
-    eventually("it is unhealthy alone", async || {
+    eventually("the member is unhealthy without a quorum", async || {
         get("/health").1.contains("\"health\":\"false\"")
     })
     .await;
@@ -646,5 +653,5 @@ async fn a_long_list_is_streamed_and_of_one_revision() {
     });
     listing.await.unwrap();
     assert_eq!(listed, keys);
-    assert!(longest > 500, "only a stream has pieces of more than a page");
+    assert!(longest > 500, "only a stream returns chunks larger than a page");
 }

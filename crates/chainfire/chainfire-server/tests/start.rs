@@ -1,4 +1,4 @@
-//! Starts that must fail, and say what, why and what to do; and what an idle member costs.
+//! Startup failures and their error messages, the resource use of an idle member, and a full disk.
 
 use std::{
     net::TcpListener,
@@ -9,7 +9,7 @@ use std::{
 use crate::common::{Cluster, eventually};
 use chainfire_client::Error;
 
-/// Cuts off most of a file below a folder.
+/// Truncates the first file under `dir` whose name ends in `suffix`, and returns its path.
 fn damage(dir: &Path, suffix: &str) -> PathBuf {
     let mut files = Vec::new();
     let mut folders = vec![dir.to_owned()];
@@ -28,7 +28,7 @@ fn damage(dir: &Path, suffix: &str) -> PathBuf {
         .first()
         .unwrap_or_else(|| panic!("no file {suffix} in {}", dir.display()))
         .clone();
-    // Records that were promised are gone; the first few are still there.
+    // Keep the first few records, and lose later ones that were already synced.
     std::fs::File::options()
         .write(true)
         .open(&file)
@@ -71,7 +71,7 @@ async fn a_damaged_log_a_taken_port_and_a_wrong_configuration_are_explained() {
         code != Some(0) && text.contains("data/raft") && text.contains("damaged"),
         "{text}"
     );
-    // It stays an error: nothing was repaired by forgetting.
+    // A second start must fail too: the first must not have "repaired" the log by discarding records.
     let (code, again) = cluster.members[0].run_to_end();
     assert!(code != Some(0) && again.contains("damaged"), "{again}");
 }
@@ -85,7 +85,10 @@ async fn a_taken_port_leaves_nothing_half_made() {
     let _held = TcpListener::bind(&cluster.members[0].peer).unwrap();
     let (code, text) = cluster.members[0].run_to_end();
     assert!(code != Some(0) && text.contains("cannot listen"), "{text}");
-    assert!(!data.join("raft").exists(), "nothing half-made");
+    assert!(
+        !data.join("raft").exists(),
+        "the Raft directory must not be created"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -103,7 +106,7 @@ async fn a_member_without_the_clusters_state_serves_nobody() {
             .output()
             .unwrap()
     };
-    eventually("it runs", async || {
+    eventually("the member is live", async || {
         run(format!("curl -sf {url}/livez")).status.success()
     })
     .await;
@@ -123,7 +126,7 @@ async fn a_member_without_the_clusters_state_serves_nobody() {
     );
 }
 
-/// CPU ticks and resident KiB of a process.
+/// Returns the CPU ticks and the resident memory, in KiB, of a process.
 fn cost(pid: u32) -> (u64, u64) {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
     let fields: Vec<&str> = stat.rsplit(')').next().unwrap().split_whitespace().collect();
@@ -152,12 +155,12 @@ async fn an_idle_member_is_small_and_quiet() {
             rss_kib as f64 / 1024.0
         );
         assert!(rss_kib < 60 * 1024, "{} uses {rss_kib} KiB", member.name);
-        // Unoptimised code; the release build is held to 1 %.
+        // This limit is for an unoptimised build. The limit for a release build is 1 %.
         assert!(percent < 4.0, "{} uses {percent} % of a core", member.name);
     }
 }
 
-/// A small file system of its own; gone at the end.
+/// Unmounts a small tmpfs when dropped.
 struct SmallDisk(PathBuf);
 
 impl Drop for SmallDisk {
@@ -201,7 +204,7 @@ async fn a_disk_that_fills_up_refuses_writes_and_recovers() {
         async || matches!(root.put("k", "x").await, Err(error) if refused(&error)),
     )
     .await;
-    assert!(root.get("k").await.unwrap().is_some(), "reads go on");
+    assert!(root.get("k").await.unwrap().is_some(), "reads must still succeed");
     root.delete("k").await.unwrap();
     assert!(
         root.status().await[0]

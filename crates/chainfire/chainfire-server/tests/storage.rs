@@ -1,5 +1,5 @@
-//! What a member stores: space given back through kill -9, the quota and the way back under it, a member whose state has
-//! gone wrong, and (measured on demand) the restart with much live data.
+//! Storage tests: reclaiming space across `kill -9`, exceeding the quota and recovering, detecting a member
+//! with corrupt state, and the restart time with a large data set (at full size only on demand).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,7 +18,7 @@ use test_env::wait;
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 
-/// Puts on their way at once.
+/// Number of concurrent puts.
 const PARALLEL: usize = 64;
 
 async fn channel(address: &str) -> Channel {
@@ -37,7 +37,7 @@ async fn maintenance(cluster: &Cluster, member: usize) -> MaintenanceClient<Chan
     MaintenanceClient::new(channel(&cluster.members[member].client).await)
 }
 
-/// Puts `count` pairs, some at a time.
+/// Puts `count` keys concurrently.
 async fn fill(kv: &KvClient<Channel>, count: usize, key: impl Fn(usize) -> String, value: &[u8]) {
     let keys: Vec<String> = (0..count).map(key).collect();
     let size = count.div_ceil(PARALLEL);
@@ -77,7 +77,7 @@ async fn pairs(kv: &mut KvClient<Channel>, revision: i64) -> BTreeMap<Vec<u8>, V
         .collect()
 }
 
-/// (hash, size in use) of one member.
+/// Returns a member's key-value hash and its database size in use.
 async fn measures(cluster: &Cluster, member: usize) -> (u32, i64) {
     let mut client = maintenance(cluster, member).await;
     let hash = client.hash_kv(HashKvRequest { revision: 0 }).await.unwrap();
@@ -140,7 +140,8 @@ async fn a_member_killed_while_it_reclaims_comes_back_right_and_reclaims_the_res
         assert!(now <= previous, "{now} bytes after {previous}");
         previous = now;
     }
-    // The checksum does not know how far the reclaiming is, and a physical compaction answers when it is done.
+    // The hash does not depend on how far reclamation has progressed. A physical compaction responds only
+    // after reclamation has finished.
     let compaction = CompactionRequest {
         revision: near,
         physical: false,
@@ -155,7 +156,7 @@ async fn a_member_killed_while_it_reclaims_comes_back_right_and_reclaims_the_res
     kv.compact(compaction).await.unwrap();
     let (_, reclaimed) = measures(&cluster, 0).await;
     assert_eq!(before.0, hash);
-    // 200 keys live of about 4 100 changes; the deletion at the mark stays.
+    // Of about 4 100 changes, 200 live keys remain, plus the deletion at the compaction revision.
     assert!(reclaimed < 201 * 220, "{reclaimed} bytes are still counted");
     assert!(pairs(&mut kv, last).await == expected[2]);
 }
@@ -177,7 +178,7 @@ async fn a_used_up_quota_is_recovered_from_by_deleting_and_compacting_alone() {
             Ok(_) => written += 1,
             Err(error) => break error,
         }
-        assert!(written < 2000, "nothing stopped the writer");
+        assert!(written < 2000, "the quota was not enforced");
     };
     let full = "etcdserver: mvcc: database space exceeded";
     assert_eq!(
@@ -189,7 +190,7 @@ async fn a_used_up_quota_is_recovered_from_by_deleting_and_compacting_alone() {
         action: AlarmAction::Get.into(),
         ..Default::default()
     };
-    // Every member counts for itself and says so.
+    // Each member tracks its own size and raises its own alarm.
     eventually("every member raises the alarm", async || {
         let mut admin = admin.clone();
         let alarms = admin.alarm(list).await.unwrap().into_inner().alarms;
@@ -209,7 +210,7 @@ async fn a_used_up_quota_is_recovered_from_by_deleting_and_compacting_alone() {
         "{:?}",
         status.errors
     );
-    // Disarmed by hand, it comes again while nothing has changed.
+    // An alarm that is disarmed manually is raised again while the database is still too large.
     for alarm in admin.alarm(list).await.unwrap().into_inner().alarms {
         let disarm = AlarmRequest {
             action: AlarmAction::Deactivate.into(),
@@ -224,7 +225,7 @@ async fn a_used_up_quota_is_recovered_from_by_deleting_and_compacting_alone() {
         !admin.alarm(list).await.unwrap().into_inner().alarms.is_empty()
     })
     .await;
-    assert!(kv.range(everything(0)).await.is_ok(), "reads go on");
+    assert!(kv.range(everything(0)).await.is_ok(), "reads must still succeed");
 
     let delete = DeleteRangeRequest {
         key: "k/".into(),
@@ -249,7 +250,7 @@ async fn a_used_up_quota_is_recovered_from_by_deleting_and_compacting_alone() {
     assert!(status.errors.is_empty(), "{:?}", status.errors);
 }
 
-/// Turns every `from` in the stored changes of a stopped member into `to`.
+/// Replaces `from` with `to` in the one stored revision that contains it. The member must be stopped.
 fn tamper(state: &std::path::Path, from: &[u8], to: &[u8]) {
     let engine = Engine::open(state, &EngineConfig::default()).unwrap();
     let revisions = engine.keyspace("revisions").unwrap();
@@ -263,7 +264,7 @@ fn tamper(state: &std::path::Path, from: &[u8], to: &[u8]) {
             batch.put(&revisions, key, changed);
         }
     }
-    assert_eq!(batch.len(), 1, "the value was found");
+    assert_eq!(batch.len(), 1, "exactly one revision must contain the value");
     engine.write(batch).unwrap();
     engine.persist().unwrap();
 }
@@ -275,11 +276,11 @@ async fn a_member_whose_state_went_wrong_stops_and_no_other() {
     root.put("secret", "right-value").await.unwrap();
     let wrong = (cluster.leader().await + 1) % 3;
     let one = cluster.client_of(wrong, "operator/root");
-    eventually("it has the value", async || {
+    eventually("the member has the value", async || {
         one.get("secret").await.unwrap().is_some()
     })
     .await;
-    // All agree, for longer than two comparisons take.
+    // While all members agree, none may stop. Wait for longer than two hash comparisons take.
     sleep(Duration::from_secs(11)).await;
     assert!(
         cluster.members.iter_mut().all(|member| member.is_running()),
@@ -299,7 +300,7 @@ async fn a_member_whose_state_went_wrong_stops_and_no_other() {
         .when([Compare::value("secret").equal("right-value")])
         .then([Op::put("outcome", "then")])
         .otherwise([Op::put("outcome", "else")]);
-    eventually("the transaction is made", async || {
+    eventually("the transaction commits", async || {
         match root.txn(txn.clone()).await {
             Ok(_) => true,
             Err(Error::UnknownOutcome { .. } | Error::NoLeader | Error::Unavailable { .. }) => false,
@@ -307,7 +308,7 @@ async fn a_member_whose_state_went_wrong_stops_and_no_other() {
         }
     })
     .await;
-    wait::until_async("the wrong member stops", PATIENCE, async || {
+    wait::until_async("the corrupt member stops", PATIENCE, async || {
         wait::require(!cluster.members[wrong].is_running(), || cluster.logs())
     })
     .await;
@@ -330,22 +331,18 @@ async fn a_member_whose_state_went_wrong_stops_and_no_other() {
         .alarms;
     assert_eq!(alarms.len(), 1, "{alarms:?}");
     assert_eq!(alarms[0].alarm, i32::from(AlarmType::Corrupt));
-    // The others go on, also writing, through another comparison.
+    // The other members must keep running and accepting writes after another hash comparison.
     sleep(Duration::from_secs(6)).await;
     let living = cluster.client_of(other, "operator/root");
     living.put("after", "x").await.unwrap();
-    for (member, running) in cluster
-        .members
-        .iter_mut()
-        .enumerate()
-        .map(|(n, one)| (n, one.is_running()))
-    {
+    for (member, process) in cluster.members.iter_mut().enumerate() {
+        let running = process.is_running();
         assert_eq!(running, member != wrong, "member {member}");
     }
     assert_eq!(&living.get("outcome").await.unwrap().unwrap().value[..], b"then");
-    // Started again, it stops again: it stays wrong.
+    // The state is still corrupt after a restart, so the member stops again.
     cluster.members[wrong].start();
-    wait::until_async("the wrong member stops", PATIENCE, async || {
+    wait::until_async("the corrupt member stops", PATIENCE, async || {
         !cluster.members[wrong].is_running()
     })
     .await;
@@ -353,7 +350,7 @@ async fn a_member_whose_state_went_wrong_stops_and_no_other() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restart_reads_the_keys_only() {
-    // Live data, in values of 1 KiB.
+    // Size of the live data, which is stored in values of 1 KiB.
     let mib: usize = test_env::size(1, 5120);
     let mut cluster = Cluster::start_with(1, "quota_bytes = 100000000000").await;
     let kv = kv(&cluster, 0).await;
@@ -372,7 +369,7 @@ async fn a_restart_reads_the_keys_only() {
     cluster.members[0].kill();
     let started = Instant::now();
     cluster.members[0].start();
-    // Not `ready`: it waits for less time than this may take.
+    // `Cluster::ready` is not used, because its timeout is shorter than this restart may take.
     let mut answered = false;
     while !answered {
         assert!(started.elapsed() < Duration::from_secs(300), "{}", cluster.logs());

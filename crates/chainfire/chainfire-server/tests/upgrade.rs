@@ -1,6 +1,8 @@
-//! Members are stopped and started one by one while the cluster is used: no call fails. The same with an update from an
-//! earlier release, the `hearthd` in `HEARTH_BASELINE_PROGRAMS`; such a member may cut off what is under way when it
-//! stops, which then has an unknown outcome, as with etcd, and the writer repeats it.
+//! Rolling restarts and rolling upgrades under load.
+//!
+//! No call may fail during a rolling restart. The upgrade test starts from an earlier release's `hearthd`,
+//! found in `HEARTH_BASELINE_PROGRAMS`. Such a member may abort calls in flight when it stops. As with etcd,
+//! their outcome is then unknown, and the writer retries them.
 
 use std::{
     collections::BTreeSet,
@@ -18,11 +20,11 @@ use chainfire_client::{Client, ClientConfig, Error};
 use hearth_service::tasks::{Kind, Tasks};
 use nix::sys::signal::Signal;
 
-/// Names the directory that has each release's programs in a subdirectory.
+/// Environment variable that names a directory with one subdirectory of programs for each release.
 const BASELINE: &str = "HEARTH_BASELINE_PROGRAMS";
 const PREVIOUS_RELEASE: &str = "42771329";
 
-/// What the writer has done.
+/// Counters and stop flag of the upgrade test's writer.
 #[derive(Default)]
 struct Written {
     acknowledged: AtomicU64,
@@ -30,7 +32,7 @@ struct Written {
     stop: AtomicBool,
 }
 
-/// What the clients of a rolling restart did.
+/// State shared by the clients that run during a rolling restart.
 #[derive(Default)]
 struct Used {
     written: Mutex<BTreeSet<String>>,
@@ -48,7 +50,7 @@ impl Used {
         self.failed.lock().unwrap().push(what);
     }
 
-    /// Writes one key after the other, each exactly once.
+    /// Writes consecutively numbered keys, each exactly once.
     async fn write(&self, client: Client, name: String) {
         let mut n = 0;
         while self.go_on() {
@@ -74,7 +76,7 @@ impl Used {
     }
 }
 
-/// A program that runs beside the test, and ends with it.
+/// A child process that is killed when dropped.
 struct Beside(Child);
 
 impl Drop for Beside {
@@ -84,8 +86,8 @@ impl Drop for Beside {
     }
 }
 
-/// Debian's `etcdctl` through the whole restart: a watch and a renewal that go on by themselves, and one call after the
-/// other.
+/// Two `etcdctl` processes that run through the whole restart and must reconnect by themselves: a watch and a
+/// lease keep-alive.
 struct Etcdctl {
     seen: PathBuf,
     _watch: Beside,
@@ -135,7 +137,7 @@ async fn members_restart_one_by_one_and_no_call_fails() {
 
     let used = Arc::new(Used::default());
     for n in 0..6 {
-        // Each begins with another member.
+        // Make the clients start with different members.
         let mut endpoints = cluster.endpoints();
         endpoints.rotate_left(n % 3);
         let client = Client::connect(&ClientConfig::new(endpoints), None)
@@ -155,7 +157,8 @@ async fn members_restart_one_by_one_and_no_call_fails() {
     eventually("every client writes", async || written() > 50).await;
     let mut stops = 0;
     let mut given_way = 0;
-    // Every member once, and until a leader was among them: who leads may change between the question and the stop.
+    // Restart every member once, and continue until a leader has been restarted. Leadership can change
+    // between looking up the leader and stopping it.
     while stops < 3 || given_way == 0 {
         let n = if stops < 3 { stops } else { cluster.leader().await };
         cluster.members[n].signal(Signal::SIGTERM);
@@ -163,7 +166,7 @@ async fn members_restart_one_by_one_and_no_call_fails() {
         cluster.members[n].start();
         cluster.ready().await;
         let before = written();
-        eventually("writes go on", async || written() > before + 50 || !used.go_on()).await;
+        eventually("writes resume", async || written() > before + 50 || !used.go_on()).await;
         stops += 1;
         given_way = cluster
             .logs()
@@ -187,13 +190,13 @@ async fn members_restart_one_by_one_and_no_call_fails() {
         .await;
         let mut seen = etcdctl.seen();
         seen.sort();
-        assert_eq!(seen, found, "each once");
+        assert_eq!(seen, found, "the watch must see each key once");
         assert!(
             etcdctl.keeper.0.try_wait().unwrap().is_none(),
-            "the renewal has ended"
+            "the keep-alive process has exited"
         );
     }
-    assert!(root.get("kept").await.unwrap().is_some(), "the lease has ended");
+    assert!(root.get("kept").await.unwrap().is_some(), "the lease has expired");
     println!(
         "{stops} stops, {given_way} of them a leader's; {} writes and {} reads, none failed",
         written.len(),
@@ -246,15 +249,17 @@ async fn members_upgrade_from_the_previous_release_and_roll_back_without_a_lost_
         cluster.members[n].start();
         cluster.ready().await;
         let before = written.acknowledged.load(Ordering::SeqCst);
-        eventually("writes go on", async || {
+        eventually("writes resume", async || {
             written.acknowledged.load(Ordering::SeqCst) > before + 50
         })
         .await;
         println!("{} of 3 members updated, {before} writes", done + 1);
     }
-    // The newest release's rules come into force, and its members agree.
+    // Once all members are upgraded, the cluster's feature level is raised. The state hashes are compared
+    // below.
     eventually("the level is raised", async || {
-        // The baseline release has raised it already, in its own words, if it has the same level.
+        // If the baseline release has the same level, it has already raised it, and logged the second
+        // message.
         let logs = cluster.logs();
         logs.contains("raised the cluster's feature level")
             || logs.contains("all members understand this: the cluster's level is raised")
@@ -266,7 +271,7 @@ async fn members_upgrade_from_the_previous_release_and_roll_back_without_a_lost_
     let unknown = written.unknown.load(Ordering::SeqCst);
     assert!(
         unknown <= 6,
-        "{unknown} writes were cut off; each stop may cut off one, and an election another"
+        "{unknown} writes were aborted; each stop may abort one, and an election another"
     );
 
     let count = written.acknowledged.load(Ordering::SeqCst);
@@ -274,7 +279,7 @@ async fn members_upgrade_from_the_previous_release_and_roll_back_without_a_lost_
     assert_eq!(found.kvs.len() as u64, count, "an acknowledged write is gone");
     let left = root.lease_time_to_live(kept.id()).await.unwrap();
     assert!(left.ttl > 0 && left.granted_ttl == 600, "{left:?}");
-    // A lease of the earlier release's time is ended, and its id granted again.
+    // A lease that was granted by the earlier release can be revoked, which deletes its key.
     root.lease_revoke(kept.id()).await.unwrap();
     assert!(root.get("kept").await.unwrap().is_none());
     let revision = root.put("last", "x").await.unwrap().revision;
@@ -292,7 +297,7 @@ async fn members_upgrade_from_the_previous_release_and_roll_back_without_a_lost_
     assert!(hashes.windows(2).all(|pair| pair[0] == pair[1]), "{hashes:?}");
     println!("{count} writes, none lost, {unknown} repeated");
 
-    // And back, after a rewrite of the tables and a kill.
+    // Roll back each member, after a defragmentation has rewritten its tables and it has been killed.
     for n in 0..3 {
         let member = cluster.client_of(n, "operator/root").with_deadline(PATIENCE);
         member.defragment().await.unwrap();

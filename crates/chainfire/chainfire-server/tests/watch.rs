@@ -1,5 +1,6 @@
-//! The Watch service, message by message: one script is played to a Chainfire member and, where it is installed, to
-//! Debian's etcd, and the two transcripts must be equal. What only Chainfire promises is tested apart.
+//! Tests of the Watch service at the message level. One script runs against a Chainfire member and, if it is
+//! installed, against Debian's etcd; the two transcripts must be equal. Guarantees that only Chainfire makes
+//! have separate tests.
 
 use std::{
     process::{Child, Command, Stdio},
@@ -29,7 +30,8 @@ impl Stream {
     async fn open(channel: &Channel) -> Stream {
         let (asks, queue) = mpsc::channel(16);
         let mut stub = WatchClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
-        // etcd sends its headers only with its first answer, so a first request must be on its way.
+        // etcd sends the response headers only with its first response, so queue a request before opening the
+        // stream.
         let first = create("warm-up", |create| create.watch_id = 77);
         asks.send(first).await.unwrap();
         let replies = stub.watch(ReceiverStream::new(queue)).await.unwrap().into_inner();
@@ -44,10 +46,10 @@ impl Stream {
         stream
     }
 
-    async fn ask(&self, ask: RequestUnion) {
+    async fn ask(&self, request: RequestUnion) {
         self.asks
             .send(pb::WatchRequest {
-                request_union: Some(ask),
+                request_union: Some(request),
             })
             .await
             .unwrap();
@@ -65,7 +67,8 @@ impl Stream {
             .expect("the stream ended")
     }
 
-    /// The next response as one line; runs of events may be cut differently, so they are taken one by one.
+    /// Reads `count` transcript lines: one for each event, and one for each response without events. Servers
+    /// may batch events differently, so the transcript ignores response boundaries.
     async fn lines(&mut self, count: usize) -> Vec<String> {
         let mut lines = Vec::new();
         while lines.len() < count {
@@ -131,14 +134,15 @@ async fn delete(kv: &mut KvClient<Channel>, key: &'static str) {
     kv.delete_range(delete).await.unwrap();
 }
 
-/// Plays the script on a fresh server; what it said.
+/// Runs the script against a fresh server, and returns the transcript.
 async fn play(channel: Channel) -> Vec<String> {
     let mut kv = KvClient::new(channel.clone());
     let mut stream = Stream::open(&channel).await;
     let mut said = Vec::new();
     let end = Bytes::from_static(b"b");
 
-    // From now on; then history from revision 2 with the pairs before; filters; one key only.
+    // Watch from the current revision, then from revision 2 with previous values, then a single key with a
+    // filter.
     assert_eq!(put(&mut kv, "a1", "one").await, 2);
     stream.create("a", |create| create.range_end = end.clone()).await;
     said.extend(stream.lines(1).await);
@@ -171,7 +175,7 @@ async fn play(channel: Channel) -> Vec<String> {
     both.sort();
     said.extend(both);
 
-    // An id that is taken, a cancellation of nobody, a range in which nothing lies.
+    // Reuse a watch id that is taken, and cancel an id that does not exist.
     stream.create("a", |create| create.watch_id = 9).await;
     said.extend(stream.lines(1).await);
     stream
@@ -180,14 +184,14 @@ async fn play(channel: Channel) -> Vec<String> {
         }))
         .await;
 
-    // The future shows no older event.
+    // A watch that starts at a future revision gets no earlier event.
     stream.create("f", |create| create.start_revision = 6).await;
     said.extend(stream.lines(1).await);
     assert_eq!(put(&mut kv, "f", "too early").await, 5);
     assert_eq!(put(&mut kv, "f", "in time").await, 6);
     said.extend(stream.lines(1).await);
 
-    // Compacted history.
+    // Watch from a revision that has been compacted.
     kv.compact(pb::CompactionRequest {
         revision: 5,
         physical: true,
@@ -202,7 +206,7 @@ async fn play(channel: Channel) -> Vec<String> {
         .await;
     said.extend(stream.lines(2).await);
 
-    // Progress, asked for when everything has been told.
+    // Request a progress notification after all events have been delivered.
     stream
         .ask(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}))
         .await;
@@ -294,12 +298,12 @@ async fn the_same_script_gets_the_same_transcript() {
 async fn a_stuck_watcher_holds_up_nobody_and_catches_up_from_storage() {
     let cluster = Cluster::start(1).await;
     let mut kv = KvClient::new(channel(&cluster));
-    // A connection of its own, which nobody reads from: flow control stops the server.
+    // This watcher has its own connection and does not read, so flow control blocks the server's sends to it.
     let mut stuck = Stream::open(&channel(&cluster)).await;
     stuck.create("k", |create| create.start_revision = 2).await;
     let value: &'static str = "x".repeat(64 * 1024).leak();
     let started = std::time::Instant::now();
-    // More than the ring, the queues and the windows of the connection hold together.
+    // Write more than the event ring, the queues and the connection's windows can hold together.
     for _ in 0..400 {
         put(&mut kv, "k", value).await;
     }
@@ -314,12 +318,12 @@ async fn a_stuck_watcher_holds_up_nobody_and_catches_up_from_storage() {
     assert_eq!(
         timeout(Duration::from_secs(2), prompt.lines(1))
             .await
-            .expect("held up")
+            .expect("the stuck watcher blocked another one")
             .len(),
         1
     );
 
-    // It reads at last: everything, once, in order.
+    // When the stuck watcher finally reads, it gets every event once, in order.
     assert!(stuck.next().await.created);
     let mut next = 2;
     while next < 403 {
@@ -338,7 +342,8 @@ async fn a_large_revision_comes_whole_or_in_fragments() {
     let mut stream = Stream::open(&channel).await;
     let value = Bytes::from(vec![b'x'; 14 * 1024]);
     let end = Bytes::from_static(b"l");
-    // Deleting with the pairs before makes one revision whose events are larger than any request may be.
+    // Deleting these keys under a `prev_kv` watch creates one revision whose events exceed the maximum
+    // request size.
     for part in 0..3 {
         let puts = (0..64).map(|n| pb::RequestOp {
             request: Some(pb::request_op::Request::RequestPut(pb::PutRequest {

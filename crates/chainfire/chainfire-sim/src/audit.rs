@@ -1,4 +1,5 @@
-//! Around each member's machine: notes what it applied and answered, for everybody to compare.
+//! A wrapper for each member's state machine. It records the applied entries and their results, and checks
+//! that all members agree on them.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,18 +10,18 @@ use chainfire_member::simulation::Member;
 use raft_host::{Committed, MachineError, Payload, SnapshotSink, SnapshotSource, StateMachine};
 use testkit::sim::SharedJournal;
 
-/// An entry of the log, and what the first member that applied it answered.
+/// A log entry, with its result on the first member that applied it.
 #[derive(Clone, Debug)]
 pub(crate) struct Entry {
     pub(crate) term: u64,
-    /// `None`: no command.
+    /// `None` for no-op and membership entries.
     pub(crate) command: Option<Bytes>,
     pub(crate) answer: Bytes,
-    /// True time of the first application, microseconds.
+    /// When the entry was first applied, in microseconds of true time.
     pub(crate) at: u64,
 }
 
-/// The group's log as applied, by index.
+/// The applied entries of the Raft group, by index.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Log(Arc<Mutex<BTreeMap<u64, Entry>>>);
 
@@ -30,22 +31,22 @@ impl Log {
     }
 }
 
-/// States at the indices at which somebody made a snapshot.
+/// The state digest at each log index at which a member took a snapshot.
 type Digests = Arc<Mutex<BTreeMap<u64, u64>>>;
 
-/// What all members' machines share.
+/// The records that the wrappers of all members share.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Notes {
     pub(crate) log: Log,
     digests: Digests,
-    /// True time, microseconds.
+    /// The current true time, in microseconds.
     pub(crate) now: Arc<AtomicU64>,
 }
 
-/// Entries between two steps of giving space back.
+/// A member reclaims space after a batch whose last index, plus the node id, is a multiple of this.
 const RECLAIM_EVERY: u64 = 3;
 
-/// A machine that is listened to.
+/// A state machine that records what it applies, and reports divergence to the simulator's journal.
 pub(crate) struct Audited {
     pub(crate) node: u64,
     pub(crate) inner: Box<dyn StateMachine>,
@@ -63,7 +64,8 @@ impl StateMachine for Audited {
     fn apply(&mut self, entries: &[Committed<'_>]) -> Result<Vec<Bytes>, MachineError> {
         let before = self.member.revision();
         let answers = self.inner.apply(entries)?;
-        // Space is given back by each member at its own pace: nothing that clients see may depend on it.
+        // Members reclaim space at different indices, to check that nothing visible to clients depends on
+        // reclamation.
         if entries
             .last()
             .is_some_and(|entry| (entry.index + self.node).is_multiple_of(RECLAIM_EVERY))
@@ -85,7 +87,7 @@ impl StateMachine for Audited {
                 Payload::Membership(_) => (2, None),
             };
             journal.entry(self.node, entry.index, entry.term, content);
-            // The running hash must be the same everywhere, or members would stop for nothing.
+            // The running hash must be equal on all members, or the corruption check would stop healthy ones.
             let hash = self.member.state_hash(entry.index).unwrap_or_default();
             journal.state(self.node, entry.index, u64::from(crc32fast::hash(answer)) ^ hash);
             log.entry(entry.index).or_insert_with(|| Entry {
@@ -108,7 +110,7 @@ impl StateMachine for Audited {
         let mut digests = self.notes.digests.lock().unwrap_or_else(PoisonError::into_inner);
         if *digests.entry(self.applied).or_insert(digest) != digest {
             let what = format!(
-                "the state of node {} at {} is another than the others'",
+                "the state of node {} at {} differs from the other members'",
                 self.node, self.applied
             );
             self.journal.lock().fail(what);
@@ -129,7 +131,7 @@ impl StateMachine for Audited {
         let digests = self.notes.digests.lock().unwrap_or_else(PoisonError::into_inner);
         if digests.get(&index).is_some_and(|of_sender| *of_sender != digest) {
             let what = format!(
-                "node {} restored another state of {index} than was sent",
+                "node {} restored a state at {index} that differs from the sender's",
                 self.node
             );
             self.journal.lock().fail(what);

@@ -1,39 +1,39 @@
-//! Bugs that are planted to prove that the checkers find bugs.
+//! Bugs that can be injected into a simulation, to prove that the checkers detect them.
 
 use chainfire_core::faulty::PlantedBug as Core;
 use testkit::sim::HostBug;
 
-/// A planted bug.
+/// A bug that can be injected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
     /// All reads of a member use one read-index context (etcd's issue 20418).
     ReusedReadContext,
-    /// A linearizable read takes the member's state without asking the leader.
+    /// A linearizable read uses the member's local state without consulting the leader.
     StaleRead,
-    /// A watcher that is behind misses what happens meanwhile.
+    /// A lagging watcher misses the events that occur while it catches up.
     LostWatchEvent,
-    /// A progress notification tells what is published, not what was told.
+    /// A progress notification reports the published revision instead of the delivered one.
     ProgressOvertakes,
-    /// A watcher that begins at a revision is told the one before too.
+    /// A watcher with a start revision also receives the previous revision.
     DuplicateAfterResume,
-    /// One revision comes in two responses to who takes no fragments.
+    /// A revision is split across two responses, although the watcher did not request fragments.
     SplitRevision,
-    /// The pair before an event is the one after it.
+    /// An event's `prev_kv` holds the new value instead of the previous one.
     PrevKvAfter,
-    /// Leases that ran out by an old leader's clock end in a later term too.
+    /// A lease expiry that an old leader decided still takes effect in a later term.
     OldLeadersClock,
-    /// A leader renews leases without making sure that it still leads.
+    /// A leader renews leases without confirming that it is still the leader.
     RenewalByDeposed,
-    /// The applied index is not stored with the effects: entries are applied again after a crash.
+    /// The applied index is not stored atomically with the effects, so entries are reapplied after a crash.
     AppliedIndexApart,
-    /// A compaction drops the newest version of a key that lives.
+    /// A compaction drops the newest version of a live key.
     CompactionEatsKey,
-    /// Conditions of nested transactions are judged after the first write.
+    /// The conditions of nested transactions are evaluated after the first write.
     LateCompares,
 }
 
 impl Bug {
-    /// All of them, with the number of seeds within which the simulator must find each.
+    /// Every bug, with the number of seeds within which the simulator must find it.
     pub const ALL: [(Bug, u64); 12] = [
         (Bug::ReusedReadContext, 60),
         (Bug::StaleRead, 20),
@@ -49,7 +49,7 @@ impl Bug {
         (Bug::LateCompares, 20),
     ];
 
-    /// The name on the command line.
+    /// The bug's name on the command line.
     pub fn name(self) -> &'static str {
         match self {
             Bug::ReusedReadContext => "reused-read-context",
@@ -67,18 +67,18 @@ impl Bug {
         }
     }
 
-    /// The bug called `name`.
+    /// Looks up a bug by its command-line name.
     pub fn named(name: &str) -> Option<Bug> {
         let mut all = Bug::ALL.into_iter().map(|(bug, _)| bug);
         all.find(|bug| bug.name() == name)
     }
 
-    /// What of it lies in the consensus below.
+    /// The corresponding bug in the Raft host, if this bug is located there.
     pub(crate) fn host(self) -> Option<HostBug> {
         (self == Bug::ReusedReadContext).then_some(HostBug::ReusedReadContext)
     }
 
-    /// What of it lies in watch streams.
+    /// The corresponding bug in watch streams, if this bug is located there.
     pub(crate) fn stream(self) -> Option<Core> {
         match self {
             Bug::LostWatchEvent => Some(Core::LostWatchEvent),
@@ -90,7 +90,7 @@ impl Bug {
         }
     }
 
-    /// What of it lies in the replicated machine.
+    /// The corresponding bug in the state machine, if this bug is located there.
     pub(crate) fn machine(self) -> Option<Core> {
         match self {
             Bug::OldLeadersClock => Some(Core::OldLeadersClock),

@@ -1,4 +1,5 @@
-//! Clients of the key-value store: one operation at a time each, at any member, and what they saw.
+//! Simulated key-value clients. Each runs one operation at a time against a random member, and records the
+//! outcome for the checkers.
 
 use std::collections::BTreeSet;
 
@@ -11,34 +12,34 @@ use testkit::sim::{Fault, GROUP, MS, SimRng, World};
 use crate::ops::{Asked, Ops};
 use crate::{Ask, Bug, Chainfire, Event};
 
-/// After this long without an answer a client goes on; the outcome is unknown.
+/// A client abandons an operation after this time, and records its outcome as unknown.
 const PATIENCE_US: u64 = 3_500 * MS;
 
-/// What came of an operation.
+/// The result of an operation, as the client observed it.
 #[derive(Clone, Debug)]
 pub(crate) enum Outcome {
     Wrote(Answer),
     Range(pb::RangeResponse),
     Read(pb::TxnResponse),
     Refused(OpError),
-    /// It will never be applied.
+    /// The operation was rejected before it was committed, and will never be applied.
     Dropped,
-    /// Nobody knows.
+    /// The operation may or may not have been applied.
     Unknown,
 }
 
-/// One operation.
+/// A finished operation in the history. Times are microseconds of true time.
 #[derive(Clone, Debug)]
 pub(crate) struct Record {
     pub(crate) client: u32,
     pub(crate) node: u64,
-    /// Which start of the node.
+    /// The incarnation of the node's process, which increases with each restart.
     pub(crate) life: u64,
     pub(crate) asked: Asked,
     pub(crate) called: u64,
     pub(crate) returned: u64,
     pub(crate) outcome: Outcome,
-    /// Where in the log it stands, if it was acknowledged or refused there.
+    /// The operation's log index if it was applied, successfully or not. Otherwise 0.
     pub(crate) index: u64,
 }
 
@@ -57,9 +58,10 @@ pub(crate) struct Clients {
     running: Vec<Option<Running>>,
     next_op: u64,
     pub(crate) records: Vec<Record>,
-    /// Entries of which a client was told that they never happen.
+    /// Encoded commands that were reported to a client as dropped. They must never appear in the log.
     pub(crate) dropped: BTreeSet<bytes::Bytes>,
     pub(crate) successes: u64,
+    /// Set at the end of a run, when clients start no new operations.
     pub(crate) resting: bool,
 }
 
@@ -106,7 +108,7 @@ impl Clients {
         });
     }
 
-    /// Operations still under way when the run ends.
+    /// Records the operations that are still in flight at the end of the run, with an unknown outcome.
     pub(crate) fn finish(&mut self, now: u64) {
         for client in 0..self.count() {
             if let Some(running) = self.running.get_mut(client as usize).and_then(Option::take) {
@@ -116,7 +118,7 @@ impl Clients {
     }
 }
 
-/// The revision in the header.
+/// Returns the revision in the response's header, if the outcome has a response.
 pub(crate) fn revision_of(outcome: &Outcome) -> Option<i64> {
     let header = match outcome {
         Outcome::Wrote(Answer::Done(revision)) => return Some(*revision),
@@ -131,7 +133,7 @@ pub(crate) fn revision_of(outcome: &Outcome) -> Option<i64> {
     header.as_ref().map(|header| header.revision)
 }
 
-/// A client looks for something to do.
+/// Starts a client's next operation, unless the client is busy or the run is ending.
 pub(crate) fn act(world: &mut World<'_, Chainfire>, client: u32) {
     let clients = &world.service.clients;
     let busy = clients.running.get(client as usize).is_none_or(Option::is_some);
@@ -189,7 +191,7 @@ fn ask(world: &mut World<'_, Chainfire>, client: u32, op: u64, node: u64, asked:
     }
 }
 
-/// Answers a read from a member's state as it is now.
+/// Serves a client's read from the member's current state.
 fn read(world: &mut World<'_, Chainfire>, client: u32, op: u64, node: u64, at: u64) {
     let running = world
         .service
@@ -214,7 +216,8 @@ fn read(world: &mut World<'_, Chainfire>, client: u32, op: u64, node: u64, at: u
     end(world, client, op, at, outcome.unwrap_or_else(Outcome::Refused), 0);
 }
 
-/// The operation is over.
+/// Records an operation's outcome, and schedules the client's next one. Does nothing if the operation has
+/// already finished.
 fn end(world: &mut World<'_, Chainfire>, client: u32, op: u64, at: u64, outcome: Outcome, index: u64) {
     let Some(running) = world.service.clients.take(client, op) else {
         return;
@@ -240,7 +243,8 @@ fn end(world: &mut World<'_, Chainfire>, client: u32, op: u64, at: u64, outcome:
             crate::leases::revoked(world, revoke.id);
         }
         (Asked::Write(command), Outcome::Dropped) => {
-            // Only what no other operation can look like: most have a value of their own.
+            // Track only puts with a unique value. Any other command could be identical to one that another
+            // operation commits.
             if let (Command::Put(put), Ok(entry)) = (command, command.encode())
                 && !put.ignore_value
             {
@@ -253,7 +257,7 @@ fn end(world: &mut World<'_, Chainfire>, client: u32, op: u64, at: u64, outcome:
     world.schedule(at + pause, Event::Client { client });
 }
 
-/// Counts kinds of answers that a whole run must contain.
+/// Counts the outcome by kind, so that the simulator can check that a run exercises every kind.
 fn count(world: &mut World<'_, Chainfire>, asked: &Asked, outcome: &Outcome) {
     let kind = match (asked, outcome) {
         (Asked::Write(_), Outcome::Unknown) => return world.faults.add(Fault::OutcomeUnknown, 1),
@@ -272,7 +276,7 @@ fn count(world: &mut World<'_, Chainfire>, asked: &Asked, outcome: &Outcome) {
     world.faults.note(kind, 1);
 }
 
-/// A member's host answered.
+/// Handles the Raft host's reply to a client's request.
 pub(crate) fn answered(
     world: &mut World<'_, Chainfire>,
     client: u32,
@@ -299,7 +303,7 @@ pub(crate) fn answered(
     }
 }
 
-/// Nobody will answer.
+/// Completes an operation with an unknown outcome, because it timed out or its reply was lost.
 pub(crate) fn lost(world: &mut World<'_, Chainfire>, client: u32, op: u64) {
     end(world, client, op, world.now, Outcome::Unknown, 0);
 }

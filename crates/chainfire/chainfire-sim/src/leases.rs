@@ -1,4 +1,7 @@
-//! Leases: their owners, who keep them alive through any member, and the leader's task that lets them run out.
+//! Simulates lease owners, which renew their leases through any member, and the leader's task that expires
+//! leases.
+//!
+//! All times are microseconds of true time.
 
 use chainfire_member::simulation::{Command, LeaseStep};
 use raft_host::{Input, LeaderInfo, Reply, Role};
@@ -6,47 +9,44 @@ use testkit::sim::{GROUP, MS, SimRng, World};
 
 use crate::{Ask, Bug, Chainfire, Event};
 
-/// How often the leader looks at its timers at most.
+/// Maximum time between two checks of the leader's lease timers.
 const LOOK_US: u64 = 150 * MS;
 
-/// Pause before a renewal is tried again, microseconds.
 const PAUSE_US: u64 = 100 * MS;
-/// How often it is.
 const AGAIN: u64 = 20;
 
-/// One life of a lease, as its owner knows it.
+/// One grant of a lease, from its owner's point of view. An id can be granted again after a revocation.
 #[derive(Debug)]
 pub(crate) struct Lease {
     pub(crate) id: i64,
     pub(crate) ttl_s: i64,
-    /// When the grant was asked for.
     pub(crate) granted: u64,
-    /// When the grant was acknowledged.
     pub(crate) known: u64,
     pub(crate) renewals: Vec<Renewal>,
-    /// Its owner renews it so often, microseconds: three times in its life, or hardly in time.
+    /// Time between renewals: either a third of the TTL, or a random value up to 90 % of it.
     every: u64,
-    /// The owner cares no more, or was told that it is gone.
+    /// The owner has stopped renewing the lease, or has learned that it no longer exists.
     pub(crate) left: bool,
     pub(crate) revoked: bool,
 }
 
-/// One attempt to renew.
+/// One renewal of a lease.
 #[derive(Debug)]
 pub(crate) struct Renewal {
     pub(crate) called: u64,
-    /// When its owner heard of it.
+    /// When the owner received the confirmation, if it did.
     pub(crate) acknowledged: Option<u64>,
 }
 
-/// A renewal on its way.
+/// A renewal in flight.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Attempt {
+    /// Index into `Leases::all`.
     lease: usize,
+    /// Index into the lease's `renewals`.
     number: usize,
-    /// The member that the owner asked, when that is not the leader.
+    /// The member that forwarded the renewal to the leader, if any.
     via: Option<u64>,
-    /// How often it may be tried again.
     again: u64,
 }
 
@@ -54,9 +54,10 @@ pub(crate) struct Attempt {
 pub(crate) struct Leases {
     rng: SimRng,
     pub(crate) all: Vec<Lease>,
-    /// When members became leaders: time, node.
+    /// The time and node of every change of leader.
     pub(crate) leaders: Vec<(u64, u64)>,
-    /// When leaders had passed their barrier and began to count: after what they must catch up with others.
+    /// The times at which new leaders passed their read barrier and started their lease timers. This can be
+    /// long after the election, if the leader first had to bring other members up to date.
     pub(crate) duties: Vec<u64>,
 }
 
@@ -75,7 +76,7 @@ impl Leases {
     }
 }
 
-/// A client was granted a lease: it is used and kept alive from now on.
+/// Records a successful grant. Clients may now attach keys to the lease, and its owner starts renewing it.
 pub(crate) fn granted(world: &mut World<'_, Chainfire>, id: i64, ttl_s: i64, called: u64, at: u64) {
     let leases = &mut world.service.leases;
     let ttl_us = ttl_s.cast_unsigned() * 1_000 * MS;
@@ -101,7 +102,7 @@ pub(crate) fn granted(world: &mut World<'_, Chainfire>, id: i64, ttl_s: i64, cal
     world.schedule(first, Event::KeepAlive { lease });
 }
 
-/// A client revoked a lease.
+/// Records that a client has revoked a lease.
 pub(crate) fn revoked(world: &mut World<'_, Chainfire>, id: i64) {
     world.service.clients.ops.leases.retain(|other| *other != id);
     world.service.clients.ops.ended.push(id);
@@ -111,7 +112,7 @@ pub(crate) fn revoked(world: &mut World<'_, Chainfire>, id: i64) {
     }
 }
 
-/// An owner renews its lease, or forgets to.
+/// Sends the owner's next renewal. Occasionally the owner abandons the lease instead.
 pub(crate) fn keep_alive(world: &mut World<'_, Chainfire>, lease: usize) {
     let resting = world.service.clients.resting;
     let up = world.up();
@@ -120,7 +121,7 @@ pub(crate) fn keep_alive(world: &mut World<'_, Chainfire>, lease: usize) {
     let forget = leases.rng.chance(40);
     let any = leases.rng.pick(&up).copied();
     let believe = leases.rng.chance(400);
-    // Members that believe to lead, deposed ones among them, are where it matters.
+    // Often pick a member that considers itself the leader. It may be deposed, which is the interesting case.
     let believers: Vec<u64> = up
         .iter()
         .copied()
@@ -174,7 +175,7 @@ pub(crate) fn keep_alive(world: &mut World<'_, Chainfire>, lease: usize) {
     }
 }
 
-/// Another member asks this one to renew.
+/// Handles a renewal that another member has forwarded to this one.
 pub(crate) fn peer_renew(world: &mut World<'_, Chainfire>, from: u64, at: u64, attempt: Attempt) {
     if world.free_at(at) > world.now {
         world.schedule(world.free_at(at), Event::PeerRenew { from, at, attempt });
@@ -183,13 +184,14 @@ pub(crate) fn peer_renew(world: &mut World<'_, Chainfire>, from: u64, at: u64, a
     }
 }
 
-/// A renewal is tried again where it is served.
+/// Retries a renewal on the member that is serving it.
 pub(crate) fn renew_again(world: &mut World<'_, Chainfire>, node: u64, attempt: Attempt) {
     if world.view(node).is_some() {
         renew_here(world, node, attempt);
     }
 }
 
+/// Starts a renewal on `node` with a read barrier, which confirms that the member is still the leader.
 fn renew_here(world: &mut World<'_, Chainfire>, node: u64, attempt: Attempt) {
     if world.service.bug == Some(Bug::RenewalByDeposed) {
         return renew(world, node, attempt, world.free_at(node));
@@ -198,7 +200,7 @@ fn renew_here(world: &mut World<'_, Chainfire>, node: u64, attempt: Attempt) {
     world.ask(node, ask, |id| Input::ReadIndex { group: GROUP, id });
 }
 
-/// After the barrier.
+/// Renews the lease if the read barrier succeeded.
 pub(crate) fn barrier_passed(
     world: &mut World<'_, Chainfire>,
     node: u64,
@@ -219,7 +221,7 @@ fn renew(world: &mut World<'_, Chainfire>, node: u64, attempt: Attempt, at: u64)
     };
     let ttl_s = match view.member.renew(id, info) {
         Ok(ttl_s) => ttl_s,
-        // What is stored for it has to be cleared first, perhaps; the one that serves asks again.
+        // The lease's stored checkpoint may have to be cleared first, so the leader retries after a delay.
         Err(_) if attempt.again > 0 && info.role == Role::Leader => {
             let attempt = Attempt {
                 again: attempt.again - 1,
@@ -239,13 +241,13 @@ fn renew(world: &mut World<'_, Chainfire>, node: u64, attempt: Attempt, at: u64)
     }
 }
 
-/// The owner hears of its renewal.
+/// Delivers the result of a renewal to the owner. A TTL of 0 means that the lease no longer exists.
 pub(crate) fn renewed(world: &mut World<'_, Chainfire>, attempt: Attempt, ttl_s: i64) {
     world.note(&[attempt.lease as u64, attempt.number as u64, ttl_s.cast_unsigned()]);
     let mut gone = None;
     let now = world.now;
     let leases = &mut world.service.leases;
-    // Many an owner dies right after a renewal.
+    // Simulate owners that crash right after a renewal.
     let dies = leases.rng.chance(150);
     if let Some(lease) = leases.all.get_mut(attempt.lease) {
         if ttl_s == 0 {
@@ -266,11 +268,11 @@ pub(crate) fn renewed(world: &mut World<'_, Chainfire>, attempt: Attempt, ttl_s:
     world.faults.note("LeaseFoundGone", u64::from(ttl_s == 0));
 }
 
-/// Leader or term changed at a member: its task notices a little later.
+/// Handles a change of leader or term on a member. Its lease task notices the change after a delay.
 pub(crate) fn leader_changed(world: &mut World<'_, Chainfire>, node: u64, info: LeaderInfo, at: u64) {
     let rng = &mut world.service.leases.rng;
     let mut later = at + rng.below(2 * MS);
-    // A task of a busy process may be late.
+    // In a busy process, the task may run much later.
     if rng.chance(150) {
         later += rng.below(1_500) * MS;
     }
@@ -281,7 +283,7 @@ pub(crate) fn leader_changed(world: &mut World<'_, Chainfire>, node: u64, info: 
     world.schedule(later, Event::LeaderSeen { node, life });
 }
 
-/// The task of a member notices that leader or term changed.
+/// Runs a member's lease task after a change of leader or term.
 pub(crate) fn leader_seen(world: &mut World<'_, Chainfire>, node: u64, life: u64) {
     if world.life(node) != life {
         return;
@@ -290,7 +292,7 @@ pub(crate) fn leader_seen(world: &mut World<'_, Chainfire>, node: u64, life: u64
         let at = world.free_at(node);
         return world.schedule(at, Event::LeaderSeen { node, life });
     }
-    // It sees the newest state, not each in between.
+    // The task sees only the latest state, not the intermediate ones.
     let Some(info) = world.leader_of(node) else { return };
     let Some((view, _)) = world.view_mut(node) else {
         return;
@@ -305,6 +307,7 @@ pub(crate) fn leader_seen(world: &mut World<'_, Chainfire>, node: u64, life: u64
     }
 }
 
+/// Starts the read barrier that a new leader must pass before it runs lease timers.
 pub(crate) fn lead_barrier(world: &mut World<'_, Chainfire>, node: u64, life: u64, term: u64) {
     let leads = world
         .view(node)
@@ -315,7 +318,7 @@ pub(crate) fn lead_barrier(world: &mut World<'_, Chainfire>, node: u64, life: u6
     }
 }
 
-/// The new leader's barrier.
+/// Starts the lease timers if the new leader's read barrier succeeded, and retries the barrier otherwise.
 pub(crate) fn lead(
     world: &mut World<'_, Chainfire>,
     node: u64,
@@ -335,7 +338,7 @@ pub(crate) fn lead(
     }
 }
 
-/// The leader looks at its timers.
+/// Checks the leader's lease timers, and schedules an expiry, a checkpoint or the next check.
 pub(crate) fn look(world: &mut World<'_, Chainfire>, node: u64, life: u64, term: u64) {
     if world.life(node) != life {
         return;
@@ -355,7 +358,8 @@ pub(crate) fn look(world: &mut World<'_, Chainfire>, node: u64, life: u64, term:
         }
         LeaseStep::Expire(command, ids) => {
             let rng = &mut world.service.leases.rng;
-            // Between the decision and the proposal the task may lose the processor, and the member its office.
+            // Between the decision and the proposal, the task may be descheduled and the member may lose its
+            // leadership.
             let mut late = rng.below(MS);
             if rng.chance(300) {
                 late += rng.below(1_500) * MS;
@@ -363,7 +367,7 @@ pub(crate) fn look(world: &mut World<'_, Chainfire>, node: u64, life: u64, term:
             let stop = rng.chance(120).then(|| rng.between(1_000, 4_000) * MS);
             let at = world.now + late;
             if let Some(stop) = stop.filter(|_| !world.healed) {
-                // The process is stopped in the worst moment.
+                // Pause the process at the worst moment: after the decision, but before the proposal.
                 world.pause(node, stop);
             }
             world.schedule(
@@ -393,7 +397,7 @@ pub(crate) fn look(world: &mut World<'_, Chainfire>, node: u64, life: u64, term:
     }
 }
 
-/// The leader's task proposes the end of leases, or what is to be stored of them.
+/// Proposes a lease expiry or checkpoint.
 pub(crate) fn expire(
     world: &mut World<'_, Chainfire>,
     node: u64,
@@ -402,7 +406,7 @@ pub(crate) fn expire(
     command: Command,
     ids: Vec<i64>,
 ) {
-    // A task that has noticed that it leads no more has dropped what it was about to do.
+    // Once the task has noticed that it is no longer the leader, it drops its pending work.
     let leads = world
         .view(node)
         .is_some_and(|view| view.seen == (term, Role::Leader));
@@ -436,7 +440,7 @@ pub(crate) fn expire(
     });
 }
 
-/// What came of it.
+/// Handles the result of a proposed expiry or checkpoint, and schedules the next timer check.
 pub(crate) fn expired(
     world: &mut World<'_, Chainfire>,
     node: u64,
@@ -445,7 +449,7 @@ pub(crate) fn expired(
     reply: &Reply,
     at: u64,
 ) {
-    // A task that has noticed that it leads no more, or leads another term, does not wait for this any longer.
+    // A task that has noticed a loss of leadership or a new term no longer waits for this reply.
     let waits = world
         .view(node)
         .is_some_and(|view| view.seen == (term, Role::Leader));

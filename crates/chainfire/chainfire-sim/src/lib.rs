@@ -1,24 +1,27 @@
-//! Simulates whole Chainfire clusters from one seed: for development only, nothing that ships links it.
+//! Deterministic simulation of whole Chainfire clusters. It is a development tool, and no shipped program
+//! links it.
 //!
 //! # What it is
-//! A service for `testkit`'s simulator: real `raft-host`, the server's real machine on `kv-engine` in memory, its watch
-//! streams and its lease decisions, in one thread under a virtual clock, with clients, lease owners and watchers who do
-//! what etcd's users do, while members are killed, cut off, paused, replaced and restored from snapshots.
+//! A service for `testkit`'s simulator. It runs the real `raft-host`, the server's real state machine on an
+//! in-memory `kv-engine`, and the real watch streams and lease logic, in one thread with a virtual clock.
+//! Simulated clients, lease owners and watchers use the cluster as etcd's users do, while members are killed,
+//! partitioned, paused, replaced and restored from snapshots.
 //!
-//! # What it deliberately does not know
-//! Sockets, gRPC, tasks: the server's waiting code is not run here (real processes are tested in `chainfire-server`).
+//! # What it does not cover
+//! Sockets, gRPC and async tasks. The server's async code does not run here; `chainfire-server` tests it with
+//! real processes.
 //!
 //! # Entry points
 //! [`run`], [`run_many`], [`find_bug`]; `cargo xtask sim chainfire`.
 //!
 //! # Invariants
-//! 1. One seed, one run.
-//! 2. The model shares no code with what it judges.
-//! 3. Every checker is tested by a planted bug ([`Bug`]).
+//! 1. A seed fully determines a run.
+//! 2. The reference model shares no code with the implementation that it checks.
+//! 3. Every checker is validated by an injected bug ([`Bug`]).
 //!
 //! ```text
-//!   clients, lease owners, watchers ──> members: raft-host + Machine + Stream + lease steps ──> Audited: log of answers
-//!                 │ what they saw                                                                   │
+//!   clients, lease owners, watchers ──> members: raft-host, state machine, watches, leases ──> applied log and results
+//!                 │ observed history                                                                │
 //!                 '───────────────> check/: kv, registers, watch, lease <── Model <── replay ───────'
 //! ```
 
@@ -47,13 +50,14 @@ use watchers::Watchers;
 
 pub use bug::Bug;
 
-/// Simulated milliseconds that leases have to run out, watchers to be told, and members to become equal.
+/// Simulated time allowed at the end of a run for leases to expire, watch events to arrive, and members to
+/// converge.
 const AGREE_MS: u64 = 40_000;
 
-/// Clients beyond those that registers have: there is more that they do.
+/// Clients to add to the simulator's default, which is sized for its simpler register workload.
 const MORE_CLIENTS: u32 = 3;
 
-/// What runs and who uses it.
+/// The simulated service: the state of its clients, and the record of what the members applied.
 #[derive(Debug)]
 pub struct Chainfire {
     bug: Option<Bug>,
@@ -61,61 +65,47 @@ pub struct Chainfire {
     clients: Clients,
     leases: Leases,
     watchers: Watchers,
+    /// When the simulator ended the faults, in microseconds of true time.
     healed_at: u64,
 }
 
-/// A running member.
+/// The state of a running member that the simulated clients and tasks can access.
 #[derive(Debug)]
 pub struct View {
     member: Member,
-    /// Its own clock, milliseconds.
+    /// The member's local clock in milliseconds, which drifts from true time.
     clock: Arc<AtomicU64>,
-    /// Term and part that its lease task knows of.
+    /// The term and role that the member's lease task last observed.
     seen: (u64, Role),
 }
 
-/// What is scheduled.
+/// An event on the simulator's timeline.
+///
+/// Events of a member's lease task carry the incarnation of its process, so that they are ignored after a
+/// restart.
 #[derive(Debug)]
-#[expect(missing_docs, reason = "the modules that act say what each is")]
-#[expect(private_interfaces, reason = "nobody outside makes one")]
+#[expect(missing_docs, reason = "the handlers document the fields")]
+#[expect(private_interfaces, reason = "only this crate constructs events")]
 pub enum Event {
-    Client {
-        client: u32,
-    },
-    GiveUp {
-        client: u32,
-        op: u64,
-    },
-    KeepAlive {
-        lease: usize,
-    },
-    PeerRenew {
-        from: u64,
-        at: u64,
-        attempt: Attempt,
-    },
-    RenewAgain {
-        node: u64,
-        attempt: Attempt,
-    },
-    Renewed {
-        attempt: Attempt,
-        ttl_s: i64,
-    },
-    LeaderSeen {
-        node: u64,
-        life: u64,
-    },
-    LeadAgain {
-        node: u64,
-        life: u64,
-        term: u64,
-    },
-    LookAtLeases {
-        node: u64,
-        life: u64,
-        term: u64,
-    },
+    /// A client starts its next operation.
+    Client { client: u32 },
+    /// A client's operation times out.
+    GiveUp { client: u32, op: u64 },
+    /// A lease's owner sends a renewal.
+    KeepAlive { lease: usize },
+    /// A forwarded renewal reaches the leader.
+    PeerRenew { from: u64, at: u64, attempt: Attempt },
+    /// The leader retries a renewal.
+    RenewAgain { node: u64, attempt: Attempt },
+    /// The result of a forwarded renewal reaches the lease's owner.
+    Renewed { attempt: Attempt, ttl_s: i64 },
+    /// A member's lease task notices a change of term or role.
+    LeaderSeen { node: u64, life: u64 },
+    /// A new leader retries its read barrier.
+    LeadAgain { node: u64, life: u64, term: u64 },
+    /// The leader checks its lease timers.
+    LookAtLeases { node: u64, life: u64, term: u64 },
+    /// The leader proposes a lease expiry or checkpoint.
     Expire {
         node: u64,
         life: u64,
@@ -123,22 +113,19 @@ pub enum Event {
         command: Command,
         ids: Vec<i64>,
     },
-    Watch {
-        client: usize,
-    },
+    /// A watch client takes its next action.
+    Watch { client: usize },
+    /// A member finishes registering a watcher.
     Enrolled {
         client: usize,
         session: u64,
         watch_id: i64,
     },
-    Pump {
-        client: usize,
-        session: u64,
-    },
-    Stored {
-        client: usize,
-        session: u64,
-    },
+    /// A watch stream's task runs.
+    Pump { client: usize, session: u64 },
+    /// A watch stream's read from storage completes.
+    Stored { client: usize, session: u64 },
+    /// A watch response reaches its client.
     Told {
         client: usize,
         session: u64,
@@ -146,23 +133,18 @@ pub enum Event {
     },
 }
 
-/// Who waits for a host.
+/// Identifies a request that is waiting for a reply from a member's Raft host.
 #[derive(Debug)]
-#[expect(missing_docs, reason = "the modules that ask say what each is")]
-#[expect(private_interfaces, reason = "nobody outside makes one")]
+#[expect(missing_docs, reason = "the handlers document the fields")]
+#[expect(private_interfaces, reason = "only this crate constructs requests")]
 pub enum Ask {
-    Operation {
-        client: u32,
-        op: u64,
-        to_follower: bool,
-    },
-    Renew {
-        attempt: Attempt,
-    },
-    Lead {
-        life: u64,
-        term: u64,
-    },
+    /// A client's proposal or linearizable read.
+    Operation { client: u32, op: u64, to_follower: bool },
+    /// The read barrier before a lease renewal.
+    Renew { attempt: Attempt },
+    /// The read barrier after which a new leader starts its lease timers.
+    Lead { life: u64, term: u64 },
+    /// The proposal of a lease expiry or checkpoint.
     Expire {
         life: u64,
         term: u64,
@@ -171,7 +153,7 @@ pub enum Ask {
     },
 }
 
-/// Brings a member's own clock up to date.
+/// Updates the shared true time, and the local clock of `node`.
 fn set_clock(world: &World<'_, Chainfire>, node: u64) {
     world.service.notes.now.store(world.now, Ordering::Relaxed);
     if let Some(view) = world.view(node) {
@@ -332,11 +314,11 @@ impl Service for Chainfire {
         };
         let published = |node: u64| Some(world.view(node)?.member.published());
         if service.clients.busy() {
-            Some("a client waits")
+            Some("a client operation is in flight")
         } else if world.leader().is_none_or(leases) {
-            Some("a lease lives on")
+            Some("a lease has not expired")
         } else if service.watchers.busy(published) {
-            Some("a watcher has not been told everything")
+            Some("a watcher has undelivered events")
         } else {
             None
         }
@@ -380,7 +362,7 @@ pub fn run(seed: u64, members: u64, bug: Option<Bug>) -> std::io::Result<Report>
     })
 }
 
-/// Runs the `seeds` in a row from `first` on; see [`sim::run_many`].
+/// Runs `seeds` consecutive seeds, starting at `first`. See [`sim::run_many`].
 pub fn run_many(
     first: u64,
     seeds: u64,
@@ -393,12 +375,12 @@ pub fn run_many(
     sim::run_many(first, seeds, jobs, &run, &repeat, progress)
 }
 
-/// Looks for a planted bug in at most `seeds` seeds.
+/// Runs at most `seeds` seeds with `bug` injected, and returns the report of the first run that detects it.
 pub fn find_bug(bug: Bug, first: u64, seeds: u64, members: u64) -> std::io::Result<Option<Report>> {
     sim::find(first, seeds, |seed| run(seed, members, Some(bug)))
 }
 
-/// Kinds of events, of Chainfire's own, that a whole run must contain.
+/// The Chainfire-specific kinds of event that a complete run must exercise.
 pub fn kinds() -> &'static [&'static str] {
     Chainfire::KINDS
 }

@@ -1,5 +1,6 @@
-//! What etcd's key-value store does, written a second time and as simply as it goes: whole states of every revision in
-//! memory, no index, no storage. It shares no code with `chainfire-core`; the checkers replay the log on it.
+//! Reference model of etcd's key-value store, on which the checkers replay the log. It is as simple as
+//! possible: it keeps the whole state of every revision in memory, with no index or storage. It shares no
+//! logic with `chainfire-core`.
 
 use std::collections::BTreeMap;
 
@@ -14,25 +15,27 @@ use chainfire_client::wire::{
 use chainfire_core::OpError;
 use chainfire_member::simulation::{Answer, Command};
 
-/// Shortest time to live that is granted, seconds.
+/// The shortest TTL that is granted, in seconds.
 const MIN_TTL_S: i64 = 2;
 
 type State = BTreeMap<Bytes, KeyValue>;
 
-/// The store with all of its past.
+/// The key-value store with its complete history.
 #[derive(Debug)]
 pub(crate) struct Model {
-    /// State at each revision; the place is the revision.
+    /// The state at each revision, indexed by revision.
     states: Vec<State>,
     /// Events of each revision.
     events: BTreeMap<i64, Vec<Event>>,
     pub(crate) compacted: i64,
+    /// The TTL of each existing lease, by id.
     pub(crate) leases: BTreeMap<i64, i64>,
-    /// The place in the log of each lease's grant.
+    /// The log index of each lease's latest grant, which distinguishes the grants of a reused id.
     lives: BTreeMap<i64, u64>,
 }
 
-/// Whether `key` lies in the range that a request names.
+/// Whether `key` is in the range `start..end`. As in etcd, an empty `end` selects one key, and `\0` has no
+/// upper bound.
 pub(crate) fn within(key: &[u8], start: &[u8], end: &[u8]) -> bool {
     match end {
         [] => key == start,
@@ -48,7 +51,7 @@ fn header(revision: i64) -> Option<pb::ResponseHeader> {
     })
 }
 
-/// One revision being written.
+/// A revision that is being built.
 struct Draft {
     state: State,
     revision: i64,
@@ -56,7 +59,7 @@ struct Draft {
 }
 
 impl Draft {
-    /// The revision that reads see.
+    /// The revision that reads see: the new one after the first write, and the previous one until then.
     fn now(&self) -> i64 {
         self.revision - i64::from(self.events.is_empty())
     }
@@ -135,12 +138,12 @@ impl Model {
         self.states.get(usize::try_from(revision).ok()?)
     }
 
-    /// A key's pair at the end of a revision.
+    /// Returns the pair of `key` as of the end of `revision`.
     pub(crate) fn pair_at(&self, key: &[u8], revision: i64) -> Option<&KeyValue> {
         self.state(revision)?.get(key)
     }
 
-    /// The events of all revisions from `from` on.
+    /// Returns the events of each revision, starting at `from`.
     pub(crate) fn events(&self, from: i64) -> impl Iterator<Item = (i64, &Vec<Event>)> {
         self.events
             .range(from..)
@@ -155,6 +158,7 @@ impl Model {
         }
     }
 
+    /// Appends the draft as a new revision, unless it changed nothing.
     fn keep(&mut self, draft: Draft) {
         if !draft.events.is_empty() {
             self.events.insert(draft.revision, draft.events);
@@ -181,11 +185,12 @@ impl Model {
                     Err(OpError::LeaseNotFound)
                 };
             }
-            // What is left of leases is no part of what clients see.
+            // A checkpoint only stores the remaining TTLs, which the model does not track.
             Command::Checkpoint(..) => return Ok(Answer::Done(self.revision())),
             Command::Expire(of) => {
                 for (id, life) in of.ids.iter().zip(&of.lives) {
-                    // Meanwhile it may have been revoked and granted again: that lease has not run out.
+                    // The id may have been revoked and granted again since the decision. The new lease has
+                    // not expired.
                     if self.lives.get(id) == Some(life) {
                         self.end(*id);
                     }
@@ -223,7 +228,7 @@ impl Model {
         }))
     }
 
-    /// A lease ends, and its keys with it in one revision.
+    /// Removes a lease, and deletes its keys in one revision. Returns whether the lease existed.
     fn end(&mut self, id: i64) -> bool {
         if self.leases.remove(&id).is_none() {
             return false;
@@ -245,6 +250,7 @@ impl Model {
         true
     }
 
+    /// Validates a put. If both its lease and its key are missing, `lease_first` selects the error to report.
     fn check_put(&self, state: &State, put: &pb::PutRequest, lease_first: bool) -> Result<(), OpError> {
         let no_lease = put.lease != 0 && !self.leases.contains_key(&put.lease);
         let no_key = (put.ignore_value || put.ignore_lease) && !state.contains_key(&put.key);
@@ -270,7 +276,8 @@ impl Model {
         })
     }
 
-    /// The operations that will run, all branches chosen on the state before: nested ones included, in order.
+    /// Returns the operations that will run, in order, including nested ones. All conditions are evaluated on
+    /// `state`, the state before the transaction.
     fn chosen<'a>(state: &State, txn: &'a pb::TxnRequest) -> Vec<&'a pb::RequestOp> {
         let branch = if Model::holds(state, txn) {
             &txn.success
@@ -356,13 +363,14 @@ impl Model {
         }
     }
 
-    /// Answers a range when the store was at revision `now`; compaction is left aside.
+    /// Evaluates a range request as if `current_revision` were the latest revision. Ignores compaction.
     pub(crate) fn range_at(&self, range: &pb::RangeRequest, now: i64) -> Option<pb::RangeResponse> {
         let at = if range.revision > 0 { range.revision } else { now };
         Some(select(self.state(at).filter(|_| at <= now)?, range, now))
     }
 
-    /// Answers a reading transaction when the store was at revision `now`; compaction is left aside.
+    /// Evaluates a read-only transaction as if `current_revision` were the latest revision. Ignores
+    /// compaction.
     pub(crate) fn read_txn_at(&self, txn: &pb::TxnRequest, now: i64) -> Option<pb::TxnResponse> {
         let state = self.state(now)?.clone();
         let mut draft = Draft {
@@ -394,7 +402,7 @@ fn compares(compare: &pb::Compare, kv: &KeyValue) -> bool {
     }
 }
 
-/// What of a state a range asks for.
+/// Evaluates a range request on `state`: selects, filters, sorts and limits the pairs.
 fn select(state: &State, range: &pb::RangeRequest, now: i64) -> pb::RangeResponse {
     let mut kvs: Vec<KeyValue> = state
         .values()
@@ -420,7 +428,7 @@ fn select(state: &State, range: &pb::RangeRequest, now: i64) -> pb::RangeRespons
             SortTarget::Value => kvs.sort_by(|a, b| a.value.cmp(&b.value)),
         }
         if range.sort_order() == SortOrder::Descend {
-            // Equal ones keep the order of their keys.
+            // Ties stay in ascending key order.
             kvs.reverse();
             let key = |kv: &KeyValue| match range.sort_target() {
                 SortTarget::Key => 0,

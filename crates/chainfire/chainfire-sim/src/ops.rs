@@ -1,4 +1,4 @@
-//! Random operations.
+//! Generates the random operations of the simulated clients.
 
 use bytes::Bytes;
 use chainfire_client::wire::etcdserverpb::{
@@ -8,41 +8,42 @@ use chainfire_client::wire::etcdserverpb::{
 use chainfire_member::simulation::Command;
 use testkit::sim::SimRng;
 
-/// Keys that everybody uses.
+/// Number of keys that all clients share.
 const KEYS: u64 = 6;
-/// Registers, used with single-key operations only, at one time.
+/// Number of registers in use at a time. A register is a key that gets only single-key operations.
 const REGISTERS: u64 = 2;
-/// Registers change so often, lest an operation of unknown outcome makes later searches long; microseconds.
+/// The registers move to fresh keys at this interval. Otherwise, an operation with an unknown outcome would
+/// slow down the linearizability search for the rest of the run.
 const EPOCH_US: u64 = 4_000_000;
 
-/// What a client wants.
+/// A client's request.
 #[derive(Clone, Debug)]
 pub(crate) enum Asked {
-    /// Goes through the log.
+    /// A command that is proposed to the Raft log.
     Write(Command),
-    /// A read; the message says whether serializable.
+    /// A range read, which is linearizable unless the message says otherwise.
     Range(pb::RangeRequest),
-    /// A transaction that only reads, linearizable.
+    /// A linearizable, read-only transaction.
     Read(pb::TxnRequest),
 }
 
-/// What the operations are made of: things seen lately.
+/// Generates operations from recently observed revisions, leases and values.
 #[derive(Debug)]
 pub(crate) struct Ops {
     rng: SimRng,
     next_value: u64,
-    /// The newest revision that any answer named.
+    /// The newest revision in any response so far.
     pub(crate) revision: i64,
-    /// Leases that live, as far as is known.
+    /// Ids of the leases that clients believe to exist.
     pub(crate) leases: Vec<i64>,
     next_lease: i64,
-    /// Ids of leases that were revoked: may be granted again.
+    /// Ids of revoked leases, which may be granted again.
     pub(crate) ended: Vec<i64>,
     /// The last value written to each register.
     registers: Vec<Bytes>,
 }
 
-/// The key of a shared name.
+/// Returns the shared key with this number.
 fn key(number: u64) -> Bytes {
     format!("k/{number}").into()
 }
@@ -64,7 +65,7 @@ impl Ops {
         &mut self.rng
     }
 
-    /// The next operation at true time `now`.
+    /// Generates the next operation. `now` is the true time, in microseconds.
     pub(crate) fn next(&mut self, now: u64) -> Asked {
         match self.rng.below(100) {
             0..=15 => Asked::Write(Command::Put(self.put())),
@@ -88,7 +89,7 @@ impl Ops {
         key(self.rng.below(KEYS))
     }
 
-    /// One key, some, or all.
+    /// Generates a key and a range end that select one key, several keys, or all keys.
     fn keys(&mut self) -> (Bytes, Bytes) {
         let start = self.rng.below(KEYS);
         match self.rng.below(4) {
@@ -122,7 +123,7 @@ impl Ops {
         let (key, range_end) = if self.rng.chance(700) {
             (self.any_key(), Bytes::new())
         } else {
-            // Not everything: registers are not deleted.
+            // Stay within the shared keys, because registers must not be deleted.
             let start = self.rng.below(KEYS);
             (key(start), key(start + 1 + self.rng.below(KEYS - 1)))
         };
@@ -133,6 +134,7 @@ impl Ops {
         }
     }
 
+    /// Generates a revision near the newest known one: usually in the past, sometimes just in the future.
     fn past(&mut self) -> i64 {
         let back = i64::try_from(self.rng.below(40)).unwrap_or(0);
         (self.revision - back + 2).max(1)
@@ -225,7 +227,8 @@ impl Ops {
         let ops = (0..count).map(|_| {
             let request = match self.rng.below(10) {
                 0..=4 if writes => {
-                    // Neighbours, so that they rarely meet: a key may be written once only.
+                    // Write consecutive keys to make duplicates rare, because a transaction may write each
+                    // key only once.
                     puts += 1;
                     let key = key(puts % KEYS);
                     Request::RequestPut(pb::PutRequest { key, ..self.put() })
@@ -260,7 +263,8 @@ impl Ops {
         }
     }
 
-    /// Puts a key, and then asks in a nested transaction whether it has been put: the answer must be about before.
+    /// Generates a transaction that puts a key, and then compares the key with the new value in a nested
+    /// transaction. The comparison must see the state before the put.
     fn nested_question(&mut self) -> pb::TxnRequest {
         let put = self.put();
         let asked = pb::Compare {
@@ -314,7 +318,7 @@ impl Ops {
             self.next_lease += 1;
             self.next_lease
         });
-        // What is left of long ones is stored for the next leader.
+        // Some TTLs are long enough for the leader to checkpoint their remaining time for its successor.
         let ttl = if self.rng.chance(200) {
             self.rng.between(10, 12)
         } else {
@@ -331,7 +335,7 @@ impl Ops {
         }
     }
 
-    /// Put, get or exchange of one register.
+    /// Generates a put, a get or a compare-and-swap of one register.
     fn register(&mut self, now: u64) -> Asked {
         let slot = self.rng.below(REGISTERS);
         let key: Bytes = format!("r/{}", now / EPOCH_US * REGISTERS + slot).into();

@@ -1,7 +1,8 @@
-//! Watching clients: streams with several watchers at any member, read at any speed, broken and resumed.
+//! Simulated watch clients. Each opens a stream with several watchers on a random member, reads at a varying
+//! speed, and resumes its watchers when the connection breaks.
 //!
 //! ```text
-//!   member's revision ──> Session {stream: the server's core, seen} ──pull──> in flight (few) ──> client: next, record
+//!   published revisions ──> Session (the server's real stream) ──pull──> responses in flight ──> client records them
 //! ```
 
 use bytes::Bytes;
@@ -11,21 +12,18 @@ use testkit::sim::{MS, SimRng, World};
 
 use crate::{Chainfire, Event};
 
-/// Watching clients.
 const CLIENTS: usize = 3;
-/// Watchers of each.
 const WATCHERS: u64 = 3;
-/// Responses under way to one client.
 const IN_FLIGHT: usize = 4;
-/// Bounds of a stream: so few bytes that revisions have to be cut.
+/// Stream limits. The page size is small, so that revisions have to be fragmented.
 const LIMITS: Limits = Limits {
     watchers: 8,
     page_bytes: 400,
 };
-/// Bounds one pump: the task gives way.
+/// Maximum number of pulls before a stream's task yields.
 const PULLS: usize = 64;
 
-/// What a client wants to watch, over all its connections.
+/// The keys and options of a watch, which stay the same across reconnections.
 #[derive(Clone, Debug)]
 pub(crate) struct Wish {
     pub(crate) key: Bytes,
@@ -37,45 +35,49 @@ pub(crate) struct Wish {
     pub(crate) progress_notify: bool,
 }
 
-/// A watcher on one connection, with everything that it was told.
+/// A watcher on one connection, with every response that it received.
 #[derive(Debug)]
 pub(crate) struct Watcher {
     pub(crate) wish: Wish,
     pub(crate) node: u64,
     pub(crate) session: u64,
-    /// The start that was asked for; 0: from now on.
+    /// The requested start revision, or 0 to receive only new events.
     pub(crate) start: i64,
-    /// Responses with their time, announcements included.
+    /// Each response with its arrival time, including creation, progress and cancellation responses.
     pub(crate) told: Vec<(u64, Response)>,
-    /// It is open at the end of the run.
+    /// Whether the watcher was still open at the end of the run.
     pub(crate) open: bool,
 }
 
-/// A wish as its client carries it from connection to connection.
+/// A client's watch, which is resumed with a new [`Watcher`] on each connection.
 #[derive(Debug)]
 struct Logical {
     wish: Wish,
-    /// Where it goes on; 0: from now on.
+    /// The revision at which to resume, or 0 to receive only new events.
     next: i64,
-    /// Its watcher on the present connection.
+    /// Index in `Watchers::all` of the watcher on the current connection.
     current: Option<usize>,
 }
 
+/// One connection of a client to a member, with the server's side of the stream.
 #[derive(Debug)]
 pub(crate) struct Session {
     number: u64,
     node: u64,
     life: u64,
     stream: Stream,
-    /// Revision that the stream knows to be published.
+    /// The newest published revision that the stream has been notified of.
     seen: i64,
     in_flight: usize,
-    /// Watchers that the member does not know yet.
+    /// Number of watchers that the member has not finished registering.
     enrolling: usize,
+    /// When the last response arrives. Later responses arrive after it, which keeps them in order.
     last_arrival: u64,
+    /// When the stream's task is next scheduled to run.
     pump_at: Option<u64>,
+    /// When the pending read from storage completes.
     stored_at: Option<u64>,
-    /// Microseconds that this client takes for a response, at most.
+    /// Maximum time that the client takes to read one response.
     slowness: u64,
 }
 
@@ -118,7 +120,7 @@ impl Watchers {
         (session.number == number).then_some(session)
     }
 
-    /// Whether some watcher may still be told something.
+    /// Whether any watcher may still receive a response.
     pub(crate) fn busy(&self, published: impl Fn(u64) -> Option<i64>) -> bool {
         self.clients.iter().any(|client| {
             client.session.as_ref().is_none_or(|session| {
@@ -131,7 +133,7 @@ impl Watchers {
         })
     }
 
-    /// Marks the watchers that are open now.
+    /// Marks the watchers that are still open at the end of the run.
     pub(crate) fn finish(&mut self) {
         for client in &self.clients {
             for current in client.logical.iter().filter_map(|logical| logical.current) {
@@ -153,7 +155,7 @@ impl Logical {
             _ => (key(start), key(start + 1 + rng.below(4))),
         };
         let next = match rng.below(5) {
-            // In the past (compacted, perhaps), or in the future.
+            // Start in the past, possibly at a compacted revision, or in the future.
             0 | 1 if revision > 0 => (revision - 30 + i64::try_from(rng.below(45)).unwrap_or(0)).max(1),
             _ => 0,
         };
@@ -174,7 +176,8 @@ impl Logical {
     }
 }
 
-/// A client connects, breaks, asks or waits.
+/// Performs a client's next action: connect, disconnect, replace a watcher, trigger a progress notification,
+/// or nothing.
 pub(crate) fn act(world: &mut World<'_, Chainfire>, client: usize) {
     let pause = world.service.watchers.rng.between(100, 900) * MS;
     world.schedule(world.now + pause, Event::Watch { client });
@@ -188,7 +191,7 @@ pub(crate) fn act(world: &mut World<'_, Chainfire>, client: usize) {
     let watchers = &mut world.service.watchers;
     let now = watchers.rng.below(100);
     if let Some(session) = watchers.clients.get_mut(client).and_then(|c| c.session.as_mut()) {
-        // Slow for a while, and then quick again.
+        // Vary the client's read speed over time.
         session.slowness = match watchers.rng.below(6) {
             0 if !resting => 900 * MS,
             1 if !resting => 200 * MS,
@@ -213,12 +216,12 @@ fn session_lives(world: &World<'_, Chainfire>, client: usize) -> bool {
         .and_then(|c| c.session.as_ref());
     let resting = world.service.clients.resting;
     session.is_some_and(|s| {
-        // In the end clients leave a member that has been removed and does not know it.
+        // At the end of a run, clients leave a member that has been removed but has not noticed.
         world.view(s.node).is_some() && world.life(s.node) == s.life && (!resting || world.is_member(s.node))
     })
 }
 
-/// The connection is gone, and with it what was on its way.
+/// Closes a client's connection. Responses in flight are lost.
 fn drop_session(world: &mut World<'_, Chainfire>, client: usize) {
     let watchers = &mut world.service.watchers;
     if let Some(client) = watchers.clients.get_mut(client)
@@ -234,7 +237,7 @@ fn drop_session(world: &mut World<'_, Chainfire>, client: usize) {
 
 fn connect(world: &mut World<'_, Chainfire>, client: usize) {
     let up = world.up();
-    // One that waits to be a member would keep its watchers from ever being told everything.
+    // At the end of a run, avoid nodes that are not members yet, whose watchers would never catch up.
     let resting = world.service.clients.resting;
     let members: Vec<u64> = up
         .into_iter()
@@ -273,7 +276,7 @@ fn connect(world: &mut World<'_, Chainfire>, client: usize) {
     create_missing(world, client);
 }
 
-/// Creates what the client wants and the connection does not have.
+/// Creates a watcher for each of the client's subscriptions that has none on the current connection.
 fn create_missing(world: &mut World<'_, Chainfire>, client: usize) {
     let session = world
         .service
@@ -301,7 +304,7 @@ fn create_missing(world: &mut World<'_, Chainfire>, client: usize) {
         logical.current = Some(watchers.all.len());
         let wish = &logical.wish;
         let create = Create {
-            // The watcher's place, so that responses find it.
+            // The id is the watcher's index plus one, so that a response can be mapped back to its watcher.
             watch_id: i64::try_from(watchers.all.len()).unwrap_or(0) + 1,
             interest: Interest {
                 keys: KeyRange::new(wish.key.clone(), wish.range_end.clone()),
@@ -342,7 +345,7 @@ fn create_missing(world: &mut World<'_, Chainfire>, client: usize) {
     pump_at(world, client, at);
 }
 
-/// One watcher is cancelled, and another begun.
+/// Cancels one of the client's subscriptions, and replaces it with a new one.
 fn replace_one(world: &mut World<'_, Chainfire>, client: usize) {
     let revision = world.service.clients.ops.revision;
     let watchers = &mut world.service.watchers;
@@ -365,7 +368,7 @@ fn replace_one(world: &mut World<'_, Chainfire>, client: usize) {
     create_missing(world, client);
 }
 
-/// The client asks for progress, or the period of notifications is over.
+/// Triggers a progress notification: one that the client requests, or else a periodic one.
 fn progress(world: &mut World<'_, Chainfire>, client: usize, asked: bool) {
     let session = world
         .service
@@ -392,7 +395,7 @@ fn progress(world: &mut World<'_, Chainfire>, client: usize, asked: bool) {
     pump_at(world, client, world.now);
 }
 
-/// The member knows the watcher from now on.
+/// Completes the registration of a watcher on its member.
 pub(crate) fn enrolled(world: &mut World<'_, Chainfire>, client: usize, number: u64, watch_id: i64) {
     feed(world, client, number);
     if let Some(session) = world.service.watchers.session(client, number) {
@@ -403,7 +406,7 @@ pub(crate) fn enrolled(world: &mut World<'_, Chainfire>, client: usize, number: 
     pump_at(world, client, world.now);
 }
 
-/// A member has done something: its streams hear of new revisions.
+/// Wakes the streams of a member that has published new revisions.
 pub(crate) fn after_round(world: &mut World<'_, Chainfire>, node: u64, at: u64) {
     let Some(published) = world.view(node).map(|view| view.member.published()) else {
         return;
@@ -422,6 +425,7 @@ pub(crate) fn after_round(world: &mut World<'_, Chainfire>, node: u64, at: u64) 
     }
 }
 
+/// Schedules the stream's task to run at `at`, unless it is already scheduled for that time or earlier.
 fn pump_at(world: &mut World<'_, Chainfire>, client: usize, at: u64) {
     let session = world
         .service
@@ -443,7 +447,8 @@ fn pump_at(world: &mut World<'_, Chainfire>, client: usize, at: u64) {
     );
 }
 
-/// Tells a stream what has been published.
+/// Notifies a stream of newly published revisions, either one at a time or all at once. Returns the stream's
+/// node, or `None` if the session or its process has ended.
 fn feed(world: &mut World<'_, Chainfire>, client: usize, number: u64) -> Option<u64> {
     let session = world.service.watchers.session(client, number)?;
     let node = session.node;
@@ -466,7 +471,7 @@ fn feed(world: &mut World<'_, Chainfire>, client: usize, number: u64) -> Option<
     Some(node)
 }
 
-/// The task of a stream runs.
+/// Runs a stream's task: pulls responses and sends them, until the stream is idle or too many are in flight.
 pub(crate) fn pump(world: &mut World<'_, Chainfire>, client: usize, number: u64) {
     let now = world.now;
     match world.service.watchers.session(client, number) {
@@ -501,7 +506,7 @@ pub(crate) fn pump(world: &mut World<'_, Chainfire>, client: usize, number: u64)
     pump_at(world, client, now + MS);
 }
 
-/// The stream waits for a thread that may block.
+/// Schedules a read from storage if the stream needs one. The delay simulates the wait for a blocking thread.
 fn read_storage(world: &mut World<'_, Chainfire>, client: usize, number: u64) {
     let now = world.now;
     let delay = world.service.watchers.rng.below(20 * MS);
@@ -520,7 +525,7 @@ fn read_storage(world: &mut World<'_, Chainfire>, client: usize, number: u64) {
     }
 }
 
-/// A page from storage.
+/// Completes a stream's read from storage, and sends the resulting page.
 pub(crate) fn stored(world: &mut World<'_, Chainfire>, client: usize, number: u64) {
     let Some(session) = world.service.watchers.session(client, number) else {
         return;
@@ -583,7 +588,7 @@ fn send(world: &mut World<'_, Chainfire>, client: usize, number: u64, response: 
     );
 }
 
-/// A response arrives.
+/// Delivers a response to its client, and records it for the checker.
 pub(crate) fn told(world: &mut World<'_, Chainfire>, client: usize, number: u64, response: Response) {
     let now = world.now;
     world.note(&[
@@ -618,7 +623,7 @@ pub(crate) fn told(world: &mut World<'_, Chainfire>, client: usize, number: u64,
     if let Some(watcher) = place.and_then(|place| watchers.all.get_mut(place))
         && kind.is_none()
     {
-        // Cancelled meanwhile.
+        // The watcher was cancelled while the response was in flight.
         watcher.told.push((now, response));
     }
     if let Some(kind) = kind {
@@ -628,7 +633,7 @@ pub(crate) fn told(world: &mut World<'_, Chainfire>, client: usize, number: u64,
 }
 
 impl Logical {
-    /// Moves on; what happened, for the count.
+    /// Advances the resume revision past `response`. Returns the kind of response, for the coverage counters.
     fn hears(&mut self, response: &Response) -> &'static str {
         match &response.say {
             Say::Created => {
@@ -643,7 +648,7 @@ impl Logical {
             }
             Say::Events { events, fragment } => {
                 let last = events.last().map_or(0, |event| event.event.kv.mod_revision);
-                // A revision that came in part begins anew after a break.
+                // After a fragment, the revision is incomplete, so a reconnection must request it again.
                 self.next = last + i64::from(!*fragment);
                 if *fragment { "WatchFragment" } else { "WatchEvents" }
             }

@@ -1,4 +1,5 @@
-//! The quick loop's share of the simulation of members; `cargo xtask sim chainfire` runs the rest, planted bugs included.
+//! The simulation seeds that run with the ordinary tests. `cargo xtask sim chainfire` runs many more, and all
+//! injected bugs.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use chainfire_sim::Bug;
@@ -23,24 +24,31 @@ fn lost_watch_events_and_stale_reads_are_found() {
 
 #[test]
 fn seeds_that_once_failed_pass() {
-    // The outcome of a proposal of an earlier term reached the lease timers of a later one (in the simulation only).
+    // The result of a proposal from an earlier term reached the lease timers of a later term (a bug in the
+    // simulation).
     chainfire_sim::run_many(100_154, 1, 3, 1, |_| {}).unwrap_or_else(|e| panic!("{e}"));
-    // The run ended between the creation of a watcher and its enrolment (a gap of the check, not of the members).
+    // The run ended between a watcher's creation and its registration (a bug in the checker).
     chainfire_sim::run_many(1147, 1, 3, 1, |_| {}).unwrap_or_else(|e| panic!("{e}"));
-    // A new leader had first to bring the only other member up to date by a long snapshot (the check did not know).
+    // A new leader first had to send a large snapshot to the only other member, which the checker did not
+    // allow for.
     chainfire_sim::run_many(1930, 1, 3, 1, |_| {}).unwrap_or_else(|e| panic!("{e}"));
-    // After a power cut a member had an older membership than it had acted upon, and needed the votes of removed ones.
+    // After a power cut, a member had an older membership than it had acted on, and needed the votes of
+    // removed members.
     chainfire_sim::run_many(4338, 1, 3, 1, |_| {}).unwrap_or_else(|e| panic!("{e}"));
-    // After a power cut the mark of the log was far behind; a bit that flipped in its last record was taken for its end.
+    // After a power cut, the log's `MARK` file was far behind, so a flipped bit in the last record looked
+    // like a torn write.
     chainfire_sim::run_many(4584, 1, 3, 1, |_| {}).unwrap_or_else(|e| panic!("{e}"));
-    // A lease was revoked and granted again under the same id before the expiry of the former one was applied.
+    // A lease was revoked and granted again with the same id before the expiry of the first grant was
+    // applied.
     chainfire_sim::run_many(581, 1, 5, 1, |_| {}).unwrap_or_else(|e| panic!("{e}"));
     chainfire_sim::run_many(5420, 1, 3, 1, |_| {}).unwrap_or_else(|e| panic!("{e}"));
-    // Chunks of snapshots that came before their turn were thrown away, and sent again only after a pause.
+    // Snapshot chunks that arrived out of order were discarded, and resent only after a delay.
     chainfire_sim::run_many(4749, 1, 3, 1, |_| {}).unwrap_or_else(|e| panic!("{e}"));
-    // A damaged learner was being promoted when the lasting fault began: two of four voters (a gap of the check).
+    // A damaged learner was being promoted when the permanent fault began, leaving two of four voters (a bug
+    // in the checker).
     chainfire_sim::run_many(1284, 1, 3, 1, |_| {}).unwrap_or_else(|e| panic!("{e}"));
     chainfire_sim::run_many(6077, 1, 3, 1, |_| {}).unwrap_or_else(|e| panic!("{e}"));
-    // A watcher began at the compacted revision, which had put and deleted one key; the put was reclaimed already.
+    // A watcher started at the compaction revision, which had put and deleted one key. The put had already
+    // been reclaimed.
     chainfire_sim::run_many(3736, 1, 3, 1, |_| {}).unwrap_or_else(|e| panic!("{e}"));
 }

@@ -1,4 +1,4 @@
-//! Each gRPC method checks its caller, by certificate and by etcd user.
+//! Checks that every gRPC method authorizes its caller, both by certificate and by etcd user.
 
 use chainfire_client::wire::etcdserverpb::cluster_client::ClusterClient;
 use chainfire_client::wire::etcdserverpb::lease_client::LeaseClient;
@@ -13,7 +13,7 @@ use tonic::{Code, Status};
 use super::{DENIED, INVALID, QUICK, Tool, heard, refused};
 use crate::common::{Cluster, PATIENCE, eventually};
 
-/// The names of the calls that were not denied.
+/// Awaits each call, and returns the names of those that were not denied.
 macro_rules! admitted {
     ($($name:literal => $call:expr,)*) => {{
         let mut names: Vec<&str> = Vec::new();
@@ -35,9 +35,11 @@ fn holder_of(cluster: &Cluster, identity: &str) -> Tool {
     }
 }
 
+/// Number of calls that `administration` makes.
 const ADMINISTRATION: usize = 16;
 
-/// Sends the calls that concern the whole cluster. None of them changes it.
+/// Makes the cluster administration calls, and returns the names of those that were allowed. None of them
+/// changes the cluster.
 async fn administration(tool: &Tool) -> Vec<&'static str> {
     let mut kv = KvClient::new(tool.channel.clone());
     let mut cluster = ClusterClient::new(tool.channel.clone());
@@ -72,7 +74,7 @@ async fn administration(tool: &Tool) -> Vec<&'static str> {
     }
 }
 
-/// Reads and writes `key` in every way.
+/// Reads and writes `key` with every kind of call, and returns the names of those that were allowed.
 async fn key_calls(tool: &Tool, key: &'static str) -> Vec<&'static str> {
     let mut kv = KvClient::new(tool.channel.clone());
     let get = pb::RangeRequest {
@@ -126,7 +128,8 @@ const KEY_CALLS: usize = 11;
 const READS: [&str; 5] = ["range", "range_stream", "txn compare", "txn range", "watch"];
 const NONE: [&str; 0] = [];
 
-/// Uses a lease that `owner` has attached to `key`.
+/// Makes the lease calls on a lease that `owner` has attached to `key`, and returns the names of those that
+/// were allowed.
 async fn lease_calls(tool: &Tool, owner: &Tool, key: &'static str) -> Vec<&'static str> {
     let grant = owner.request(pb::LeaseGrantRequest { ttl: 600, id: 0 });
     let id = LeaseClient::new(owner.channel.clone())
@@ -203,7 +206,7 @@ async fn every_call_checks_the_certificate_and_the_user() {
         "{of_service:?}"
     );
 
-    // A token ends with the password that it was issued for.
+    // Changing a password invalidates the tokens that were issued for it.
     let change = pb::AuthUserChangePasswordRequest {
         name: "alice".into(),
         password: "new".into(),
@@ -243,7 +246,8 @@ async fn the_peer_port_serves_only_members_of_this_cluster() {
         .into_inner()
         .sender
         .unwrap();
-    // The cluster records a member's disk shortly after the member's start.
+    // The cluster records a member's disk id only shortly after the member starts, so the check below
+    // retries.
     let own_message = PeerMessage {
         from: own.member,
         ..Default::default()
@@ -275,7 +279,7 @@ async fn the_peer_port_serves_only_members_of_this_cluster() {
         ),
         ("another member's message", own.clone(), other, false),
         (
-            "a stranger",
+            "an unknown member",
             peer::Sender {
                 member: other,
                 ..Default::default()
@@ -297,7 +301,8 @@ async fn the_peer_port_serves_only_members_of_this_cluster() {
     }
 }
 
-/// Keeps the refusal of the caller's identity apart from that of an empty request.
+/// Keeps the status only if the caller's identity was rejected. The refusal of an empty join request then
+/// does not count as a denial.
 fn only_identity(status: Status) -> Status {
     if status.message().contains("only cluster members") {
         status
@@ -314,7 +319,7 @@ async fn the_peer_port_refuses_a_member_once_it_is_removed() {
         peer_ur_ls: vec![format!("https://127.0.0.1:{}", test_env::keep_port().unwrap())],
         is_learner: true,
     };
-    // A new cluster changes its members only once it has set its feature level.
+    // Retry, because a new cluster accepts membership changes only after it has set its feature level.
     let add = async || members.member_add(learner.clone()).await;
     let added = test_env::wait::until_async("the learner is added", PATIENCE, add).await;
     let added = added.into_inner();
@@ -342,7 +347,7 @@ async fn the_peer_port_refuses_a_member_once_it_is_removed() {
     assert_eq!(refusal.message(), "this member was removed from the cluster");
 }
 
-/// Two clusters with one secret stand for a cluster before and after a restore.
+/// Two clusters that share a signing secret simulate one cluster before and after a restore.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_signed_token_of_a_future_revision_is_refused() {
     let directory = tempfile::tempdir().unwrap();

@@ -1,5 +1,5 @@
-//! A disk for the Raft log that becomes slow or fails when a file in the member's folder says so: `slow MILLISECONDS` or
-//! `fail`.
+//! A file system for the Raft log with fault injection. A control file in the member's directory makes syncs
+//! slow (`slow MILLISECONDS`) or makes them fail (`fail`).
 
 use std::{
     io::{Error, Read, Result, Seek, SeekFrom, Write},
@@ -12,7 +12,7 @@ use raft_host::{DefaultFileSystem, FileHandle, FileSystem, Permission, WriteExt}
 
 type Handle = <DefaultFileSystem as FileSystem>::Handle;
 
-/// Name of the file that says what is wrong with the disk.
+/// Name of the control file.
 pub const FAULT: &str = "disk-fault";
 
 pub struct FaultyDisk {

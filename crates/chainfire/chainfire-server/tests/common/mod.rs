@@ -1,4 +1,5 @@
-//! A cluster of `test_cluster`'s members that can grow, with faulty disks, planted bugs and etcdctl.
+//! Test fixture: a cluster of `test_cluster` members, with support for adding members, injecting disk faults
+//! and bugs, and running etcdctl.
 #![allow(
     dead_code,
     unreachable_pub,
@@ -25,7 +26,7 @@ pub use test_cluster::Member;
 use test_cluster::Pki;
 use test_env::wait;
 
-/// Longest wait for anything in a test.
+/// Default timeout for waits in these tests.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
 pub struct Cluster {
@@ -39,17 +40,17 @@ impl Cluster {
         Cluster::start_with(count, "").await
     }
 
-    /// The same, with more lines in the `[chainfire]` table.
+    /// Like `start`, with extra lines for the `[chainfire]` table.
     pub async fn start_with(count: usize, more: &str) -> Cluster {
         Cluster::start_in(tempfile::tempdir().unwrap(), count, more, None).await
     }
 
-    /// The same, with the data in a folder and members with a planted bug.
+    /// Like `start_with`, with the data in `dir` and an optional bug injected into the members.
     pub async fn start_in(dir: tempfile::TempDir, count: usize, more: &str, bug: Option<&str>) -> Cluster {
         Cluster::start_release(dir, count, more, bug, None).await
     }
 
-    /// The same, run by another release's `hearthd`.
+    /// Like `start_in`, but runs the `hearthd` of another release if `release` is set.
     pub async fn start_release(
         dir: tempfile::TempDir,
         count: usize,
@@ -78,19 +79,19 @@ impl Cluster {
         cluster
     }
 
-    /// A member that is to join later: its folder and ports, not started.
+    /// Allocates a directory and ports for a new member without starting it, and returns its index.
     pub fn spare(&mut self) -> usize {
         let n = self.members.len();
         let mut member = Member::new(&self.pki, &format!("m{n}"));
         if nix::unistd::geteuid().is_root() {
-            // An island recognises a member's packets by this group.
+            // Network partitions select a member's packets by this group id.
             member.group = member.peer_port().into();
         }
         self.members.push(member);
         n
     }
 
-    /// Writes the configuration of a member that joins those that run.
+    /// Writes the configuration with which a member joins the running members.
     pub fn configure_joining(&self, own: usize, more: &str) {
         let own = &self.members[own];
         let settings = format!("{PLAINTEXT}\ninitial_cluster_state = \"existing\"\n{more}");
@@ -101,7 +102,7 @@ impl Cluster {
         own.configure(&self.pki, listed, &settings);
     }
 
-    /// Files of a client certificate with a common name and no identity.
+    /// Issues a client certificate that has a common name but no Hearth identity.
     pub fn named(&self, common_name: &str) -> TlsConfig {
         self.pki.issue_named(common_name)
     }
@@ -120,7 +121,7 @@ impl Cluster {
         self.pki.client([self.members[member].client.clone()], path)
     }
 
-    /// A client without a certificate, as etcdctl is.
+    /// A client without a certificate, like etcdctl.
     pub fn plain(&self) -> Client {
         Client::connect(&ClientConfig::new(self.endpoints()), None).unwrap()
     }
@@ -136,7 +137,7 @@ impl Cluster {
         }
     }
 
-    /// Index of the leader.
+    /// Returns the index of the leader.
     pub async fn leader(&self) -> usize {
         let leader = test_cluster::leader(&self.plain()).await;
         leader.unwrap_or_else(|timeout| panic!("{timeout}\n{}", self.logs()))
@@ -149,7 +150,7 @@ impl Cluster {
             .collect()
     }
 
-    /// etcdctl against all members, over TLS.
+    /// Builds an etcdctl command that connects to all members over TLS.
     pub fn etcdctl_command(&self) -> Command {
         let endpoints: Vec<String> = self
             .members
@@ -179,7 +180,7 @@ impl Cluster {
     }
 }
 
-/// Tells a member which planted bug to have.
+/// Environment variable that names the bug to inject into a member.
 const MEMBER_BUG: &str = "CHAINFIRE_TEST_MEMBER_BUG";
 const PLAINTEXT: &str = "plaintext_loopback = true";
 
@@ -211,12 +212,12 @@ pub fn fed(mut command: Command, input: &str) -> std::process::Output {
     child.wait_with_output().unwrap()
 }
 
-/// Ports that were free a moment ago, all different.
+/// Returns `count` distinct free ports.
 pub fn free_ports(count: usize) -> Vec<u16> {
     (0..count).map(|_| test_env::keep_port().unwrap()).collect()
 }
 
-/// Pauses a background client, which would otherwise use a whole core. `./test --full` keeps the load at its highest.
+/// Throttles a background client, which would otherwise use a whole core. `./test --full` does not throttle.
 pub async fn pace() {
     if test_env::Level::current() != test_env::Level::Full {
         tokio::time::sleep(Duration::from_millis(25)).await;

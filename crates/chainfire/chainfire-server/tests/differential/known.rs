@@ -1,4 +1,4 @@
-//! Differences between versions of etcd and Chainfire that are known, one by one, with their reasons.
+//! The known differences between Chainfire and the various versions of etcd, each with its reason.
 
 use std::fmt;
 
@@ -14,11 +14,11 @@ use super::{
     users::Outcome,
 };
 
-/// Major and minor number of the etcd that is compared with.
+/// The major and minor version of the etcd under comparison.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Version(u32, u32);
 
-/// The first release that looks at what a role is given.
+/// The first etcd release that validates the permissions granted to a role.
 pub const STRICT_ROLES: Version = Version(3, 5);
 
 impl fmt::Display for Version {
@@ -37,21 +37,25 @@ impl Version {
         self >= Version(3, 7)
     }
 
-    /// Whether a compaction removes a deletion of the very revision that it keeps: a watcher that begins there, as it
-    /// may, then misses it. Later releases of etcd keep it, as Chainfire does.
+    /// Whether compaction drops a deletion at the compaction revision itself. A watcher may start at that
+    /// revision, and then misses the deletion. Later etcd releases keep it, as Chainfire does.
     pub fn forgets_deletion_compacted_to(self) -> bool {
         self < Version(3, 5)
     }
 }
 
-/// What the watchers' comparison leaves out: etcd names the oldest revision left when it ends a watcher that wants a
-/// forgotten one, and no reason; Chainfire gives the reason too (etcd's own text for it).
+/// Returns the cancel reason to compare, which is empty if the watcher was cancelled by compaction. In that
+/// case etcd reports only the compaction revision, whereas Chainfire also gives a reason (etcd's own error
+/// text).
 pub fn reason(reason: &str, compact_revision: i64) -> &str {
     if compact_revision == 0 { reason } else { "" }
 }
 
-/// The request whose answer by etcd is the right one. With a sort target and no order, etcd's `RangeStream` continues after the
-/// last key of a sorted chunk, so it miscounts, and skips or repeats keys. Chainfire's must equal etcd's `Range`.
+/// Returns the request to send to etcd to get the expected response for `step`.
+///
+/// With a sort target but no sort order, etcd's `RangeStream` resumes after the last key of a sorted chunk,
+/// so it miscounts, and skips or repeats keys. In that case Chainfire's stream is compared with etcd's
+/// `Range` instead.
 pub fn for_etcd(step: &Step) -> Step {
     let Step::Stream(range) = step else {
         return step.clone();
@@ -69,7 +73,7 @@ pub fn for_etcd(step: &Step) -> Step {
     }
 }
 
-/// Why the answers may differ, when they may.
+/// Returns the reason for the difference between two responses, if it is a known one.
 pub fn explained(version: Version, step: &Step, ours: &Answer, theirs: &Answer) -> Option<&'static str> {
     let step = &for_etcd(step);
     let equal_without_leases = || {
@@ -80,12 +84,10 @@ pub fn explained(version: Version, step: &Step, ours: &Answer, theirs: &Answer) 
         ours == theirs || equal_but_for_ties(step, &ours, &theirs)
     };
     if version >= Version(3, 7) && equal_without_leases() {
-        return Some("etcd 3.7 answers keys_only from its index, which does not know the keys' leases");
+        return Some("etcd 3.7 serves keys_only from its index, which does not store the keys' leases");
     }
     if equal_but_for_ties(step, ours, theirs) {
-        return Some(
-            "etcd sorts more than 12 pairs with a sort that is not stable: equal ones come in any order",
-        );
+        return Some("etcd uses an unstable sort for more than 12 pairs, so ties come in any order");
     }
     let refused = matches!(
         ours,
@@ -94,13 +96,13 @@ pub fn explained(version: Version, step: &Step, ours: &Answer, theirs: &Answer) 
     let about_leases = matches!(step, Step::KeepAlive(_) | Step::TimeToLive(_) | Step::Leases);
     if about_leases && refused {
         return Some(
-            "etcd 3.4 renews and shows leases for everybody, also with an ended token and whatever hangs on them; \
-             Chainfire asks for the rights to their keys",
+            "etcd 3.4 renews and shows any lease for any caller, even with an invalid token; \
+             Chainfire requires permission for the attached keys",
         );
     }
     if version >= Version(3, 6) && refused_for_two_reasons(ours, theirs) {
         return Some(
-            "a transaction wrong in two ways: etcd 3.6 looks at its ranges first, 3.4 and Chainfire at its puts",
+            "a transaction has two errors: etcd 3.6 checks its ranges first, 3.4 and Chainfire its puts",
         );
     }
     let says =
@@ -111,12 +113,13 @@ pub fn explained(version: Version, step: &Step, ours: &Answer, theirs: &Answer) 
         && matches!(step, Step::Txn(txn) if needs_key_and_lease(txn))
     {
         return Some(
-            "a transaction's put lacks its key and its lease: etcd 3.7 names the lease, 3.4 and Chainfire the key",
+            "a put's key and lease are both missing: etcd 3.7 reports the lease, 3.4 and Chainfire the key",
         );
     }
     None
 }
 
+/// Whether `txn` contains a put that requires both an existing key and an existing lease.
 fn needs_key_and_lease(txn: &pb::TxnRequest) -> bool {
     txn.success
         .iter()
@@ -128,23 +131,25 @@ fn needs_key_and_lease(txn: &pb::TxnRequest) -> bool {
         })
 }
 
-/// The same for two refusals of a request about users.
+/// Returns the reason for the difference between two errors of the Auth service, if it is a known one.
 pub fn explained_refusals(ours: &Outcome, theirs: &Outcome) -> Option<&'static str> {
-    let says = |outcome: &Outcome, text: &str| matches!(outcome, Outcome::Refused(_, said) if said == text);
+    let says =
+        |outcome: &Outcome, text: &str| matches!(outcome, Outcome::Refused(_, message) if message == text);
     let no_password = "auth: authentication failed, password was given for no password user";
     if says(ours, OpError::AuthFailed.text()) && says(theirs, no_password) {
         return Some(
-            "who has no password is told the same as who has another: it is nobody's business who there is",
+            "Chainfire reports a missing password like a wrong one, so that it does not reveal which users exist",
         );
     }
     if says(ours, OpError::UserEmpty.text()) && says(theirs, OpError::UserNotFound.text()) {
         return Some(
-            "who is nobody asks for the user without a name: etcd takes that for a question about oneself",
+            "an anonymous caller requests the user with an empty name: etcd treats that as the caller's own user",
         );
     }
     None
 }
 
+/// Whether Chainfire reported an error of a put where etcd reported an error of a range.
 fn refused_for_two_reasons(ours: &Answer, theirs: &Answer) -> bool {
     let puts = [OpError::LeaseNotFound, OpError::KeyNotFound];
     let ranges = [OpError::Compacted, OpError::FutureRevision];
@@ -155,7 +160,7 @@ fn refused_for_two_reasons(ours: &Answer, theirs: &Answer) -> bool {
     is_one_of(ours, &puts) && is_one_of(theirs, &ranges)
 }
 
-/// Blanks the leases of pairs without a value in ranges.
+/// Clears the lease of every pair without a value in the range results of a response.
 fn without_leases(answer: &mut Answer) {
     match answer {
         Answer::Range(reply) => in_range(reply),
@@ -180,7 +185,7 @@ fn in_txn(reply: &mut pb::TxnResponse) {
     }
 }
 
-/// From so many pairs on Go's sort is not stable.
+/// The smallest number of pairs for which Go's sort is unstable.
 const UNSTABLE: i64 = 13;
 
 fn equal_but_for_ties(step: &Step, ours: &Answer, theirs: &Answer) -> bool {
@@ -220,7 +225,8 @@ fn same_txn(asked: &pb::TxnRequest, ours: &pb::TxnResponse, theirs: &pb::TxnResp
         && ops.iter().zip(replies).all(same_op)
 }
 
-/// The same pairs in an order that the request allows; where the limit cut between equal ones, any of them.
+/// Whether two responses have the same pairs, in an order that the request allows. If the limit was reached,
+/// only the sort keys are compared, because the limit may fall between ties.
 fn same_range(asked: &pb::RangeRequest, ours: &pb::RangeResponse, theirs: &pb::RangeResponse) -> bool {
     if ours == theirs {
         return true;

@@ -1,21 +1,23 @@
-//! The same random requests to etcd and to a Chainfire member; replies, revisions, error codes and texts, and what
-//! watchers are told must be equal. Skipped, with a line that says so, where etcd is not installed.
+//! Differential fuzzer: sends the same random requests to etcd and to a Chainfire member. Responses,
+//! revisions, error codes and messages, and watch events must be equal. If etcd is not installed, the tests
+//! print a message and are skipped.
 //!
-//! - `./test --full` makes a million requests, on two pairs of servers at a time;
-//! - `SEED=N` replays one seed (at the level at which it failed);
-//! - `CHAINFIRE_FUZZ_ETCD=/path/to/etcd` compares with another etcd than the installed one.
+//! - `./test --full` sends a million requests, to two pairs of servers at a time.
+//! - `SEED=N` replays one seed. Use the test level at which it failed.
+//! - `CHAINFIRE_FUZZ_ETCD=/path/to/etcd` selects an etcd other than the installed one.
 //!
-//! Data folders lie in memory where there is `/dev/shm`: what is compared does not depend on the disk.
+//! Data directories are placed in `/dev/shm` if it exists, because the results do not depend on the disk.
 //!
-//! Left out of the generator, because etcd answers by accident:
-//! - a deletion of everything from a key on (`\0` as its end) beside a put in one transaction: etcd 3.4 does not
-//!   notice that both write one key, Chainfire does;
-//! - an inverted range in such a deletion, which etcd's interval tree answers by accident;
-//! - a deletion from before `/` to beyond it: our member would refuse it to a caller without a certificate;
-//! - another end for a watcher that compaction ended: etcd answers each cancel request for it, and keeps its id taken;
-//! - leases that run out: when they do is a matter of clocks (`tests/cluster.rs` and the simulation test that).
+//! The generator omits these cases, mostly because etcd's behaviour in them is accidental:
+//! - An open-ended delete (range end `\0`) and a put in one transaction. etcd 3.4 does not notice that both
+//!   write the same key, but Chainfire does.
+//! - A delete with an inverted range in a transaction. The result is an artefact of etcd's interval tree.
+//! - A delete whose range spans `/`. Chainfire refuses it for a caller without a certificate.
+//! - Cancelling a watcher that compaction has already cancelled. etcd responds to each such request, and
+//!   keeps the watcher's id in use.
+//! - Lease expiry, whose timing depends on clocks. `tests/cluster.rs` and the simulation cover it.
 //!
-//! Differences that are known and explained stand in `known.rs`, each with its reason and the versions it is about.
+//! `known.rs` lists the known differences, each with its reason and the etcd versions that it affects.
 #![allow(
     unreachable_pub,
     clippy::unwrap_used,
@@ -48,15 +50,16 @@ use watching::Watching;
 const STEPS: usize = 2500;
 /// Requests for each seed of a long run.
 const LONG_STEPS: usize = 25_000;
-/// Watchers are compared at least so often, in requests.
+/// Maximum number of requests between two comparisons of the watchers.
 const QUIET: usize = 400;
-/// etcd looks after watchers of the past every 100 ms, and says nothing when it has caught one up: a compaction in
-/// between would end it there and not here.
+/// Delay after creating a watcher at a past revision. etcd syncs such watchers every 100 ms, and does not
+/// report when one has caught up. A compaction before that would cancel the watcher in etcd but not in
+/// Chainfire.
 const CATCH_UP: Duration = Duration::from_millis(400);
-/// Watchers at once.
+/// Maximum number of simultaneous watchers.
 const WATCHERS: i64 = 12;
 
-/// A folder for data that need not survive.
+/// Creates a temporary directory, in memory if possible.
 fn scratch() -> tempfile::TempDir {
     let memory = Path::new("/dev/shm");
     if memory.is_dir() {
@@ -66,19 +69,19 @@ fn scratch() -> tempfile::TempDir {
     }
 }
 
-/// What a run came to.
+/// Statistics of one completed run.
 struct Run {
     refused: usize,
     revision: i64,
     events: usize,
 }
 
-/// Both servers, freshly started.
+/// A freshly started Chainfire member and etcd server.
 struct Pair {
     ours: Server,
     theirs: Server,
     version: Version,
-    /// How long watchers may take to be told.
+    /// How long to wait for watch events to arrive.
     patience: Duration,
     _cluster: Cluster,
     _etcd: server::Etcd,
@@ -86,9 +89,9 @@ struct Pair {
 }
 
 impl Pair {
-    /// `None` when there is no etcd.
+    /// Starts both servers. Returns `None` if etcd is not installed.
     async fn start(bug: Option<&str>) -> Option<Pair> {
-        // One at a time: a port is free until its server has taken it.
+        // Start one pair at a time, because a port counts as free until its server has bound it.
         static STARTING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
         let _turn = STARTING.lock().await;
         let dir = scratch();
@@ -109,7 +112,7 @@ impl Pair {
         })
     }
 
-    /// Plays a seed; the first difference as the error.
+    /// Runs `steps` requests generated from `seed`. The error describes the first difference.
     async fn play(&mut self, seed: u64, steps: usize) -> Result<Run, String> {
         let mut random = Random::new(seed);
         let mut watching = Watching::open(&self.ours, &self.theirs, self.patience).await;
@@ -125,7 +128,8 @@ impl Pair {
                 self.version.has_range_stream(),
             );
             let failed = |what: String| format!("seed {seed}, step {n}: {step:#?}\n{what}");
-            // What a watcher is told before it ends depends on how far it was: it is up to date then.
+            // The events that a watcher gets before it is cancelled depend on how far it has caught up.
+            // Comparing first makes sure that all watchers are up to date.
             let about_watchers = matches!(step, Step::Compact(_) | Step::Watch(_) | Step::Unwatch(_));
             if about_watchers || n % QUIET == QUIET - 1 {
                 watching.compare(revision).await.map_err(failed)?;
@@ -150,7 +154,8 @@ impl Pair {
                     next_watcher += 1;
                     if next_watcher > WATCHERS {
                         watching.cancel(next_watcher - WATCHERS).await;
-                        // Before the next change: whether that is told before the end would be a race.
+                        // Compare before the next write, whose event would otherwise race with the
+                        // cancellation.
                         watching.compare(revision).await.map_err(failed)?;
                     }
                     continue;
@@ -169,7 +174,7 @@ impl Pair {
                 )
             };
             let both = tokio::time::timeout(PATIENCE, both).await;
-            let (theirs, ours) = both.map_err(|_| failed("no answer".into()))?;
+            let (theirs, ours) = both.map_err(|_| failed("no response".into()))?;
             if ours != theirs && known::explained(self.version, &step, &ours, &theirs).is_none() {
                 return Err(failed(difference(&ours, &theirs)));
             }
@@ -196,14 +201,15 @@ fn difference(ours: &Answer, theirs: &Answer) -> String {
         text.truncate(text.floor_char_boundary(4000));
         text
     };
-    format!("ours   {}\ntheirs {}", show(ours), show(theirs))
+    format!("Chainfire {}\netcd      {}", show(ours), show(theirs))
 }
 
-/// The seed to replay, if one is named.
+/// The seed to replay, if `SEED` is set.
 fn chosen_seed() -> Option<u64> {
     std::env::var("SEED").ok().map(|text| text.parse().unwrap())
 }
 
+/// Runs one seed, and panics on a difference. Returns `false` if etcd is not installed.
 async fn run_seed(seed: u64, steps: usize) -> bool {
     let began = Instant::now();
     let Some(mut pair) = Pair::start(None).await else {
@@ -213,7 +219,7 @@ async fn run_seed(seed: u64, steps: usize) -> bool {
     let run = pair
         .play(seed, steps)
         .await
-        .unwrap_or_else(|difference| panic!("{difference}\n\nplay it again: SEED={seed}"));
+        .unwrap_or_else(|difference| panic!("{difference}\n\nto replay: SEED={seed}"));
     let Run {
         refused,
         revision,
@@ -224,12 +230,12 @@ async fn run_seed(seed: u64, steps: usize) -> bool {
         "seed {seed}, etcd {}: {steps} requests, {refused} refused, {events} events, revision {revision}, {seconds} s: no difference",
         pair.version
     );
-    // A generator that never errs, or always does, would prove little.
+    // Check the generator: a run in which requests almost never or almost always fail would prove little.
     assert!(
         refused > steps / 50 && refused < steps / 2,
         "{refused} of {steps} refused"
     );
-    assert!(events > steps / 50, "watchers saw next to nothing");
+    assert!(events > steps / 50, "the watchers received too few events");
     true
 }
 
@@ -242,7 +248,7 @@ async fn the_same_requests_get_the_same_answers() {
     run_seed(chosen_seed().unwrap_or(1), steps).await;
 }
 
-/// Plays new seeds on several pairs at once until `ops` requests are made.
+/// Runs successive seeds on several server pairs concurrently, until `ops` requests have been sent.
 async fn long_run(ops: u64, steps: usize) {
     let pairs = 2;
     let first = 1000;

@@ -1,12 +1,12 @@
-//! The fuzzer is proven by bugs planted in our member: each must be found.
+//! Validates the fuzzer: it must detect every bug that is injected into the Chainfire member.
 
 use std::time::Duration;
 
 use super::Pair;
 
-/// Requests within which every bug must be found.
+/// Number of requests within which every bug must be found.
 const WITHIN: usize = 6000;
-/// Seeds tried for each.
+/// The seed that is used for every bug.
 const SEED: u64 = 7;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -16,7 +16,7 @@ async fn planted_bugs_are_found() {
             println!("SKIPPED: etcd is not installed (apt install etcd-server)");
             return;
         };
-        // A lost event is one that does not come for so long.
+        // An event that does not arrive within this time counts as lost.
         pair.patience = Duration::from_secs(3);
         match pair.play(SEED, WITHIN).await {
             Ok(_) => panic!("{} was not found in {WITHIN} requests", bug.name()),

@@ -1,21 +1,21 @@
-//! Random requests: the same seed gives the same ones.
+//! Deterministic generator of random requests.
 
 use bytes::Bytes;
 use chainfire_client::wire::etcdserverpb::{self as pb, compare::TargetUnion, request_op::Request as Op};
 
-/// Bytes of a value that is refused wherever it is put.
+/// Size of a value that exceeds the request size limit.
 const TOO_LARGE: usize = 1_700_000;
-/// Bytes of the largest value that is put.
+/// Upper bound on the size of a valid value.
 const LARGE: u64 = 300_000;
 
-/// Transactions at this depth have no others in them.
+/// Transactions at this depth contain no nested transactions.
 pub const DEEPEST: u64 = 3;
 
 pub struct Random {
     state: u64,
-    /// Makes no range that ends before it begins.
+    /// If set, no generated range ends before it begins.
     pub upright: bool,
-    /// The key made last.
+    /// The most recently generated key.
     key: Bytes,
 }
 
@@ -63,7 +63,7 @@ impl Random {
         self.key.clone()
     }
 
-    /// An end for a range that begins with the key made last.
+    /// Generates the end of a range that starts at the most recently generated key.
     pub fn end(&mut self) -> Bytes {
         let end = self.pick(&[
             b"", b"", b"", b"", b"b", b"c", b"z", b"\0", b"a", b"k20", b"l", b"\xff", b"\0\0",
@@ -74,7 +74,7 @@ impl Random {
         end
     }
 
-    /// Around the newest revision, a little beyond included.
+    /// Generates either 0 (the latest) or a revision near `newest`, sometimes slightly in the future.
     fn revision(&mut self, newest: i64) -> i64 {
         if self.one_in(2) {
             0
@@ -132,7 +132,7 @@ impl Random {
         let ignore_lease = self.one_in(8);
         pb::PutRequest {
             key: self.key(),
-            // Sometimes both are given, which is an error.
+            // Occasionally set a value or lease together with its `ignore_` flag, which is an error.
             value: if ignore_value && !self.one_in(8) {
                 Bytes::new()
             } else {
@@ -152,11 +152,11 @@ impl Random {
     pub fn delete(&mut self, in_txn: bool) -> pb::DeleteRangeRequest {
         let mut key = self.key();
         let mut range_end = self.end();
-        // A tool without a certificate may not delete across the prefixes of Hearth's own services.
+        // A client without a certificate may not delete a range that spans the prefixes of Hearth's services.
         if key.starts_with(b"\0") && !range_end.is_empty() {
             key = Bytes::from_static(b"a");
         }
-        // The known differences of etcd 3.4 that `main.rs` names.
+        // Avoid the accidental behaviours of etcd 3.4 that are listed in `mod.rs`.
         if in_txn && !range_end.is_empty() && (range_end == "\0" || range_end <= key) {
             range_end = Bytes::new();
         }
@@ -212,7 +212,8 @@ impl Random {
         }
     }
 
-    /// A watcher with random wishes; `id` is new, but for an error now and then.
+    /// Generates a watch request with random options. It normally uses the new `id`, but occasionally reuses
+    /// the previous one to provoke an error.
     pub fn watcher(&mut self, newest: i64, id: i64) -> pb::WatchCreateRequest {
         let mut filters = Vec::new();
         for filter in 0..2 {

@@ -1,4 +1,4 @@
-//! One of the two servers, and one request to it.
+//! A client for either server, and the key-value and lease requests that are sent through it.
 
 use std::{
     path::Path,
@@ -31,7 +31,8 @@ impl Drop for Etcd {
     }
 }
 
-/// The installed etcd. `--full` builds the release that tests/compat/etcd pins, which takes minutes once.
+/// Returns the etcd program to run: normally the installed one. With `--full`, builds the release that is
+/// pinned in tests/compat/etcd, which takes minutes the first time.
 fn default_etcd() -> String {
     if !test_env::is_full() {
         return "etcd".to_owned();
@@ -50,7 +51,8 @@ fn default_etcd() -> String {
     String::from_utf8(built.stdout).unwrap().trim().to_owned()
 }
 
-/// Starts the etcd that `CHAINFIRE_FUZZ_ETCD` names, else the default; `None` when there is none.
+/// Starts the etcd in `CHAINFIRE_FUZZ_ETCD`, or else the default one, and returns it with its client URL.
+/// Returns `None` if it cannot be started.
 pub fn start_etcd(dir: &Path) -> Option<(Etcd, String)> {
     let ports = free_ports(2);
     let client = format!("http://127.0.0.1:{}", ports[0]);
@@ -80,7 +82,7 @@ pub fn start_etcd(dir: &Path) -> Option<(Etcd, String)> {
     Some((Etcd(child), client))
 }
 
-/// The token that a server's requests carry, when there is one. Clones share it.
+/// The auth token, if any, that is attached to a server's requests. Clones share the token.
 #[derive(Debug, Clone, Default)]
 pub struct Token(Arc<Mutex<Option<AsciiMetadataValue>>>);
 
@@ -89,7 +91,7 @@ impl Token {
         Token(Arc::new(Mutex::new(Some(text.parse().unwrap()))))
     }
 
-    /// From now on the same as another one.
+    /// Replaces this token, in all of its clones, with the value of `other`.
     pub fn change_to(&self, other: &Token) {
         let other = other.0.lock().unwrap().clone();
         *self.0.lock().unwrap() = other;
@@ -130,7 +132,7 @@ impl Server {
         }
     }
 
-    /// What it says it is; `None` while it does not serve.
+    /// Returns the server's version, or `None` if it is not serving reads yet.
     pub async fn version(&self) -> Option<String> {
         let mut maintenance = MaintenanceClient::new(self.channel.clone());
         let status = maintenance.status(pb::StatusRequest {}).await.ok()?;
@@ -161,7 +163,7 @@ pub enum Step {
     Unwatch(i64),
 }
 
-/// Its answer, without what only one server can say.
+/// The response to a [`Step`], without the fields that differ between servers.
 #[derive(Debug, PartialEq, Clone)]
 pub enum Answer {
     Range(pb::RangeResponse),
@@ -178,7 +180,7 @@ pub enum Answer {
 }
 
 impl Answer {
-    /// The store's revision, where the answer says it.
+    /// The revision in the response's header, for the kinds of response that are used to track it.
     pub fn revision(&self) -> Option<i64> {
         let header = match self {
             Answer::Range(reply) => &reply.header,
@@ -198,6 +200,7 @@ impl Answer {
     }
 }
 
+/// Clears the header fields that differ between servers.
 pub fn plain(header: &mut Option<pb::ResponseHeader>) {
     if let Some(header) = header {
         header.cluster_id = 0;
@@ -219,7 +222,7 @@ fn plain_txn(reply: &mut pb::TxnResponse) {
 }
 
 impl Step {
-    /// `streams`: whether the other server has RangeStream.
+    /// Generates a random step. `streams` says whether the etcd under comparison supports `RangeStream`.
     pub fn random(random: &mut Random, newest: i64, next_watcher: i64, streams: bool) -> Step {
         let lease = |random: &mut Random| random.lease_id();
         match random.below(400) {
@@ -259,9 +262,12 @@ impl Step {
         }
     }
 
-    /// A request about keys or leases. Who is no user asks for keys only: etcd lets everybody compact and make leases,
-    /// Chainfire lets users. No transaction has others in it, hangs keys on leases or shows what its puts replace: etcd 3.4
-    /// does not look whether the caller may.
+    /// Generates a key or lease request for the authorization fuzzer, avoiding the known differences:
+    ///
+    /// - An anonymous caller only accesses keys. etcd lets anyone compact and grant leases, but Chainfire
+    ///   requires a user.
+    /// - Transactions are not nested, attach no keys to leases, and do not request `prev_kv` in puts, because
+    ///   etcd 3.4 does not check the caller's permissions for these.
     pub fn of_data(random: &mut Random, newest: i64, is_user: bool) -> Step {
         loop {
             match Step::random(random, newest, 1, false) {
@@ -283,7 +289,7 @@ impl Step {
         }
     }
 
-    /// Makes the request; steps about watchers are not for here.
+    /// Sends the request. Watch steps are handled by `watching.rs`, and must not be passed here.
     pub async fn run(self, server: &mut Server) -> Answer {
         let refused = |status: tonic::Status| Answer::Refused(status.code(), status.message().to_owned());
         macro_rules! call {
@@ -312,7 +318,8 @@ impl Step {
             Step::TimeToLive(message) => server.lease.lease_time_to_live(message).await.map(|reply| {
                 let mut reply = reply.into_inner();
                 plain(&mut reply.header);
-                // Time passes between the two calls, and etcd lists keys in no order.
+                // Compare only the sign of the TTL, because time passes between the two calls. etcd returns
+                // the keys unordered.
                 reply.ttl = reply.ttl.signum();
                 reply.keys.sort();
                 Answer::TimeToLive(reply)
@@ -333,13 +340,13 @@ impl Step {
     }
 }
 
-/// A range in pieces, put together: where the pieces are cut is nobody's business.
+/// Reads a streamed range and merges its chunks, because chunk boundaries may differ between servers.
 async fn stream(server: &mut Server, message: pb::RangeRequest) -> Result<pb::RangeResponse, tonic::Status> {
     let mut pieces = server.kv.range_stream(message).await?.into_inner();
     let mut whole = pb::RangeResponse::default();
     while let Some(piece) = pieces.message().await? {
         let piece = piece.range_response.unwrap();
-        assert!(whole.header.is_none(), "a piece after the last one");
+        assert!(whole.header.is_none(), "a chunk follows the final chunk");
         whole.kvs.extend(piece.kvs);
         whole.header = piece.header;
         whole.more = piece.more;
@@ -355,7 +362,7 @@ async fn keep_alive(
 ) -> Result<pb::LeaseKeepAliveResponse, tonic::Status> {
     let asks = tokio_stream::once(message);
     let mut replies = server.lease.lease_keep_alive(asks).await?.into_inner();
-    let mut reply = replies.message().await?.expect("an answer");
+    let mut reply = replies.message().await?.expect("a response");
     plain(&mut reply.header);
     Ok(reply)
 }

@@ -1,5 +1,5 @@
-//! Random administration of users and roles, and random requests by those users: both servers must allow and refuse the
-//! same, with the same codes and texts.
+//! Differential fuzzer for authorization: random user and role administration, and random requests by those
+//! users. Both servers must allow and deny the same requests, with the same error codes and messages.
 
 use std::time::Instant;
 
@@ -16,9 +16,10 @@ use super::{
 
 /// Requests for each seed.
 const STEPS: usize = 1500;
-/// Tokens that are remembered; among them those of users that have changed since, or are gone.
+/// Maximum number of tokens that are kept for reuse. They include stale ones, whose users have since been
+/// changed or deleted.
 const TOKENS: usize = 8;
-/// Who may always do everything.
+/// The user and the role with full access.
 const ROOT: &str = "root";
 
 /// One request of etcd's Auth service.
@@ -42,11 +43,11 @@ pub enum Act {
     RoleRevokePermission(pb::AuthRoleRevokePermissionRequest),
 }
 
-/// What it came to: the answer without its header's ids, or the refusal.
+/// The result of an auth request: the response without the server's ids, or the error.
 #[derive(Debug, PartialEq, Clone)]
 pub enum Outcome {
     Done(String),
-    /// The token itself is each server's own.
+    /// The revision and the token. The token differs between servers, so it is not compared.
     Token(i64, String),
     Refused(tonic::Code, String),
 }
@@ -72,8 +73,9 @@ fn password(random: &mut Random) -> String {
     random.one_of(&["p", "p", "p", "q", ""])
 }
 
-/// The same range always gets the same kind of access: etcd keeps the old one beside the new one when a role has other
-/// ranges that begin with the same key.
+/// Generates a permission whose type is determined by its range. Granting another type for the same range
+/// would expose a quirk of etcd: it keeps the old permission next to the new one if the role has other ranges
+/// with the same start key.
 fn permission(random: &mut Random) -> authpb::Permission {
     let key = random.key();
     let range_end = random.end();
@@ -105,7 +107,8 @@ impl Act {
             26..=29 => Act::UserGet(pb::AuthUserGetRequest { name: user(random) }),
             30 | 31 => Act::UserList,
             32..=34 => Act::UserDelete(pb::AuthUserDeleteRequest { name: user(random) }),
-            // An empty one is a password for etcd 3.4, and none for later releases and Chainfire.
+            // Avoid the empty password: etcd 3.4 treats it as a password, but later releases and Chainfire as
+            // none.
             35..=38 => Act::UserChangePassword(pb::AuthUserChangePasswordRequest {
                 name: user(random),
                 password: random.one_of(&["p", "p", "q"]),
@@ -125,7 +128,7 @@ impl Act {
             73 | 74 => Act::RoleDelete(pb::AuthRoleDeleteRequest { role: role(random) }),
             75..=92 => Act::RoleGrantPermission(pb::AuthRoleGrantPermissionRequest {
                 name: role(random),
-                // Without one etcd 3.4 crashes.
+                // etcd 3.4 crashes if the permission is missing.
                 perm: Some(permission(random)),
             }),
             _ => Act::RoleRevokePermission(pb::AuthRoleRevokePermissionRequest {
@@ -136,8 +139,9 @@ impl Act {
         }
     }
 
-    /// Leaves out what etcd 3.4 takes and later releases refuse or hide, as Chainfire does: a permission from no key, and
-    /// what was given to the role `root` beside its right to everything.
+    /// Rewrites requests that etcd 3.4 handles differently from later releases and Chainfire. These refuse a
+    /// permission with an empty key, and hide the permissions that were granted to the `root` role on top of
+    /// its full access.
     fn spare(&mut self) {
         match self {
             Act::RoleGrantPermission(pb::AuthRoleGrantPermissionRequest {
@@ -177,7 +181,7 @@ impl Act {
             Act::RoleGet(message) => stub.role_get(message).await.map(|reply| {
                 let mut reply = reply.into_inner();
                 super::server::plain(&mut reply.header);
-                // etcd has those that begin with the same key in any order, and some twice.
+                // etcd returns permissions with the same start key in any order, and sometimes twice.
                 reply
                     .perm
                     .sort_by_key(|given| (given.key.clone(), given.range_end.clone()));
@@ -193,7 +197,7 @@ impl Act {
     }
 }
 
-/// Who asks: the same user's token at each server.
+/// One user's tokens for the two servers. The default value is the anonymous caller.
 #[derive(Debug, Clone, Default)]
 struct Login {
     name: String,
@@ -201,7 +205,7 @@ struct Login {
     theirs: Token,
 }
 
-/// How often users were let through and turned away.
+/// Counts of allowed and denied data requests, and of successful auth requests.
 #[derive(Debug, Default)]
 struct Seen {
     allowed: usize,
@@ -210,19 +214,20 @@ struct Seen {
 }
 
 impl Seen {
-    /// A generator whose users may do nothing, or everything, would prove little.
+    /// Whether the run covered enough of each case. A run whose users may do nothing, or everything, would
+    /// prove little.
     const fn is_enough(&self, steps: usize) -> bool {
         self.allowed > steps / 50 && self.denied > steps / 50 && self.administered > steps / 20
     }
 }
 
 impl Pair {
-    /// Both answers to one request.
+    /// Sends a request to both servers, and returns the outcomes of Chainfire and etcd, in this order.
     async fn ask(&self, act: &Act) -> (Outcome, Outcome) {
         tokio::join!(act.clone().run(&self.ours), act.clone().run(&self.theirs))
     }
 
-    /// Signs in at both; `None` when both refuse.
+    /// Authenticates with both servers. Returns `None` unless both issue a token.
     async fn sign_in(&mut self, name: &str, password: &str) -> Option<Login> {
         self.act_as(&Login::default());
         let act = Act::Authenticate(pb::AuthenticateRequest {
@@ -244,8 +249,8 @@ impl Pair {
         self.theirs.token.change_to(&login.theirs);
     }
 
-    /// Switches authentication on, and makes sure that root can do what it wants, whatever was done to it. As nobody:
-    /// etcd 3.4 refuses ended tokens also while nobody needs one.
+    /// Restores root's password and role, enables authentication, and signs in as root. The requests are
+    /// anonymous, because etcd 3.4 rejects stale tokens even while authentication is disabled.
     async fn restore_root(&mut self) -> Login {
         self.act_as(&Login::default());
         let acts = [
@@ -275,19 +280,19 @@ impl Pair {
 
     async fn play_users(&mut self, seed: u64, steps: usize) -> Result<Seen, String> {
         let mut random = Random::new(seed);
-        // Whether one may ask for a range that ends before it begins is an accident of etcd's interval tree: it holds
-        // nothing, and Chainfire lets everybody.
+        // An inverted range is empty, so Chainfire allows it for every user. Whether etcd allows it is an
+        // artefact of its interval tree.
         random.upright = true;
         let mut root = self.restore_root().await;
         let mut logins = vec![Login::default()];
         let mut revision = 1;
         let mut seen = Seen::default();
-        // Some seeds take longer to grant anything.
+        // Allow up to four times as many steps, because some seeds take longer to grant any permission.
         for n in 0..4 * steps {
             if n >= steps && seen.is_enough(steps) {
                 break;
             }
-            // Administration is mostly root's; data is mostly the others'.
+            // Root sends most of the administration requests, and other users send most of the data requests.
             let administers = random.one_in(2);
             let by_root = random.below(10) < if administers { 8 } else { 1 };
             let login = if by_root {
@@ -329,14 +334,14 @@ impl Pair {
             {
                 return Err(failed(
                     format!("{act:#?}"),
-                    format!("ours   {ours:?}\ntheirs {theirs:?}"),
+                    format!("Chainfire {ours:?}\netcd      {theirs:?}"),
                 ));
             }
             seen.administered += usize::from(matches!(theirs, Outcome::Done(_)));
             match (&act, ours, theirs) {
                 (Act::Authenticate(asked), Outcome::Token(_, ours), Outcome::Token(_, theirs)) => {
                     if logins.len() > TOKENS {
-                        // The first is nobody.
+                        // Keep the first login, which is the anonymous caller.
                         logins.remove(1);
                     }
                     logins.push(Login {
@@ -348,7 +353,8 @@ impl Pair {
                 (Act::Disable, Outcome::Done(_), _) => root = self.restore_root().await,
                 (Act::UserChangePassword(asked), Outcome::Done(_), _) if asked.name == ROOT => {
                     let signed_in = self.sign_in(ROOT, &asked.password).await;
-                    root = signed_in.ok_or_else(|| failed(format!("{act:#?}"), "root is out".to_owned()))?;
+                    root = signed_in
+                        .ok_or_else(|| failed(format!("{act:#?}"), "root cannot sign in".to_owned()))?;
                 }
                 _ => {}
             }

@@ -1,7 +1,8 @@
-//! The watchers of both servers: one stream each, the same watchers on it.
+//! Compares watch events. Each server has one stream, with the same watchers on it.
 //!
-//! Events come when they come, so they are compared at quiet points: when our member says by a progress notification
-//! that it has told everything, the other server must soon have told the same, watcher by watcher.
+//! Events arrive asynchronously, so they are compared only at sync points. Once Chainfire reports with a
+//! progress notification that it has delivered everything, etcd must deliver the same to each watcher within
+//! a timeout.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,28 +19,31 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::{known, server::Server};
 
-/// Id of the watcher that opens a stream: etcd sends its headers with its first answer only.
+/// Id of a dummy watcher that is created when a stream is opened, because etcd sends the response headers
+/// only with its first response.
 const OPENER: i64 = 1_000_000;
 
-/// How often in a row both must have told the same where there is no progress to go by.
+/// Number of consecutive equal comparisons that are required when progress notifications are unavailable.
 const SETTLED: u32 = 3;
 
-/// What one watcher was told since the last quiet point.
+/// What one watcher has received since the last sync point.
 #[derive(Debug, Default, PartialEq, Clone)]
 pub struct Told {
-    /// Creations and ends.
+    /// Creation and cancellation responses, formatted as text.
     pub control: Vec<String>,
     pub events: Vec<Event>,
 }
 
+/// What one stream has received.
 #[derive(Debug, Default)]
 struct Seen {
     told: BTreeMap<i64, Told>,
-    /// Newest revision that a progress notification spoke of.
+    /// The revision of the latest progress notification.
     progress: i64,
-    /// Revisions torn apart without need.
+    /// Descriptions of revisions that were split across responses without the `fragment` flag, or delivered
+    /// out of order.
     torn: Vec<String>,
-    /// Per watcher: last revision told, and whether a fragment of it is to follow.
+    /// For each watcher, the last revision received, and whether another fragment of it follows.
     last: BTreeMap<i64, (i64, bool)>,
 }
 
@@ -125,14 +129,14 @@ fn ask(request: RequestUnion) -> pb::WatchRequest {
     }
 }
 
-/// Both streams.
+/// The watch streams of both servers.
 pub struct Watching {
     ours: Stream,
     theirs: Stream,
     patience: Duration,
-    /// Watchers that are no more.
+    /// Ids of the watchers that both servers have cancelled.
     ended: BTreeSet<i64>,
-    /// The newest revision that a watcher begins at.
+    /// The highest start revision of any watcher.
     future: i64,
     pub events: usize,
 }
@@ -156,7 +160,7 @@ impl Watching {
         self.theirs.ask(request()).await;
     }
 
-    /// Whether both ended this watcher.
+    /// Whether both servers have cancelled this watcher.
     pub fn has_ended(&self, id: i64) -> bool {
         self.ended.contains(&id)
     }
@@ -170,23 +174,26 @@ impl Watching {
         self.theirs.ask(RequestUnion::CancelRequest(cancel)).await;
     }
 
-    /// Waits until both have told everything up to `revision`, and compares.
+    /// Waits until both servers have delivered everything up to `revision`, and compares what they delivered.
     pub async fn compare(&mut self, revision: i64) -> Result<(), String> {
         let end = Instant::now() + self.patience;
         if revision < self.future {
             return self.settle(end).await;
         }
-        // Our stream answers in order: what was asked before this is answered when the progress comes.
+        // Chainfire responds in order, so the progress notification follows the responses to all earlier
+        // requests.
         self.ours.seen.lock().unwrap().progress = 0;
         let progress = || RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
         self.ours.ask(progress()).await;
         let mut asked = Instant::now();
         while self.ours.seen.lock().unwrap().progress < revision {
             if Instant::now() > end {
-                return Err(format!("our member never said that revision {revision} was told"));
+                return Err(format!(
+                    "Chainfire never reported progress up to revision {revision}"
+                ));
             }
             tokio::time::sleep(Duration::from_millis(1)).await;
-            // It keeps silent while a watcher lags.
+            // Repeat the request, because Chainfire sends no progress notification while a watcher lags.
             if asked.elapsed() > Duration::from_millis(100) {
                 asked = Instant::now();
                 self.ours.ask(progress()).await;
@@ -194,7 +201,8 @@ impl Watching {
         }
         while !self.equal_now()? {
             if Instant::now() > end {
-                let (ours, theirs) = (self.ours.seen.lock().unwrap(), self.theirs.seen.lock().unwrap());
+                let ours = self.ours.seen.lock().unwrap();
+                let theirs = self.theirs.seen.lock().unwrap();
                 return Err(difference(&ours.told, &theirs.told));
             }
             tokio::time::sleep(Duration::from_millis(2)).await;
@@ -202,14 +210,15 @@ impl Watching {
         Ok(())
     }
 
-    /// While a watcher waits for a revision to come, nobody tells progress: both have told what they will when they
-    /// have told the same and go on to.
+    /// Waits until both streams have been equal for several consecutive polls. This is the fallback while a
+    /// watcher waits for a future revision, because no progress notifications are sent then.
     async fn settle(&mut self, end: Instant) -> Result<(), String> {
         let mut equal = 0;
         while equal < SETTLED {
             equal = if self.equal_now()? { equal + 1 } else { 0 };
             if Instant::now() > end {
-                let (ours, theirs) = (self.ours.seen.lock().unwrap(), self.theirs.seen.lock().unwrap());
+                let ours = self.ours.seen.lock().unwrap();
+                let theirs = self.theirs.seen.lock().unwrap();
                 return Err(difference(&ours.told, &theirs.told));
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -217,11 +226,13 @@ impl Watching {
         Ok(())
     }
 
-    /// Whether both have told the same since the last time that they had.
+    /// Returns whether both streams have received the same since the last sync point. If so, clears their
+    /// logs, which makes this the new sync point.
     fn equal_now(&mut self) -> Result<bool, String> {
-        let (mut ours, mut theirs) = (self.ours.seen.lock().unwrap(), self.theirs.seen.lock().unwrap());
+        let mut ours = self.ours.seen.lock().unwrap();
+        let mut theirs = self.theirs.seen.lock().unwrap();
         if !ours.torn.is_empty() {
-            return Err(format!("our member tore revisions: {:?}", ours.torn));
+            return Err(format!("Chainfire split revisions: {:?}", ours.torn));
         }
         if ours.told != theirs.told {
             return Ok(false);
@@ -242,7 +253,7 @@ fn difference(ours: &BTreeMap<i64, Told>, theirs: &BTreeMap<i64, Told>) -> Strin
         let ours = ours.get(id);
         let theirs = theirs.get(id);
         if ours != theirs {
-            return format!("watcher {id}:\n  ours   {ours:?}\n  theirs {theirs:?}");
+            return format!("watcher {id}:\n  Chainfire {ours:?}\n  etcd      {theirs:?}");
         }
     }
     String::new()

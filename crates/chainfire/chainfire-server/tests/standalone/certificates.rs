@@ -1,9 +1,12 @@
-//! Certificates from the user's own CA.
+//! Tests of standalone mode with certificates from the user's own CA.
 
 use super::{Member, OURS, Site, until};
 
-/// `issue NAME SUBJECT [EXTENSIONS [ISSUER [DAYS]]]`; without extensions, Debian 12's OpenSSL makes a version 1
-/// certificate. Newer ones, which other tools bring along on `PATH`, do not.
+/// Shell script that creates a CA and a server certificate, and defines `issue NAME SUBJECT [EXTENSIONS
+/// [ISSUER [DAYS]]]`.
+///
+/// Without extensions, Debian 12's OpenSSL creates a version 1 certificate. Newer versions do not, and other
+/// tools may put one on `PATH`, so the script prefers `/usr/bin`.
 pub(super) const AUTHORITY: &str = r#"
     PATH=/usr/bin:$PATH
     key='-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes'
@@ -16,6 +19,8 @@ pub(super) const AUTHORITY: &str = r#"
     issue server /CN=server subjectAltName=IP:127.0.0.1
 "#;
 
+/// Shell script that issues client certificates: first those that must be accepted, then those that must be
+/// refused.
 const CLIENTS: &str = r#"
     issue root /CN=root extendedKeyUsage=clientAuth
     issue nameless /O=example extendedKeyUsage=clientAuth
@@ -85,7 +90,8 @@ fn the_certificates_that_etcd_takes_work_and_refusals_are_logged() {
     server.logs("sent no certificate");
     server.logs("plain text to a TLS port");
 
-    // No key is reserved, and with authentication only the common name counts.
+    // Standalone mode reserves no keys. With authentication enabled, only the certificate's common name
+    // identifies the user.
     let etcdctl = |name: &str| {
         format!(
             "{} --cacert ca.crt --cert {name}.crt --key {name}.key",

@@ -1,9 +1,11 @@
-//! Several standalone members: bootstrap, growth, the metrics of etcd's alerts, and a lost quorum.
+//! Tests of a cluster of standalone members: bootstrap, adding a member, the metrics that etcd's alerts use,
+//! and quorum loss.
 
 use super::{Member, OURS, Site, certificates::AUTHORITY, sample, until};
 use crate::common::free_ports;
 
-/// Every metric that the alerts and the dashboard of etcd's mixin query, and that is above 0 after a write.
+/// The metrics that are queried by the alerts and dashboard of etcd's mixin, and that must be positive after
+/// a write.
 const NOT_ZERO: &str = "etcd_server_has_leader etcd_server_leader_changes_seen_total etcd_server_quota_backend_bytes \
     etcd_disk_wal_fsync_duration_seconds_count etcd_disk_backend_commit_duration_seconds_count \
     etcd_mvcc_db_total_size_in_bytes etcd_mvcc_db_total_size_in_use_in_bytes process_resident_memory_bytes \
@@ -41,7 +43,7 @@ fn a_cluster_with_peer_certificates_grows_loses_its_quorum_and_recovers() {
     let etcdctl = a.etcdctl();
     site.run(&format!("{etcdctl} put k v"));
 
-    // A joining member needs neither the token nor more than `member add` prints.
+    // A joining member needs only the settings that `member add` prints, and not the cluster token.
     let add = format!("{etcdctl} member add c --learner --peer-urls {}", c.peer);
     until("the member is added", || site.try_run(&add).is_ok());
     let third = site.start(&command(
@@ -80,11 +82,12 @@ fn a_cluster_with_peer_certificates_grows_loses_its_quorum_and_recovers() {
     });
     let before = metrics();
     for name in NOT_ZERO.split_whitespace() {
-        // Peers come in any order, and a follower sends nothing to another follower.
+        // Accept any positive sample: peers are listed in any order, and followers send nothing to each
+        // other.
         let mut samples = before.lines().filter(|line| line.starts_with(name));
         assert!(samples.any(|line| sample(line, name) > 0.0), "{name}");
     }
-    // Without this bucket, `histogram_quantile` has no result.
+    // Every histogram needs a `+Inf` bucket, or `histogram_quantile` returns no result.
     for line in before
         .lines()
         .filter(|line| line.starts_with("# TYPE") && line.ends_with("histogram"))

@@ -1,4 +1,4 @@
-//! A first start on the data directory of a stopped etcd.
+//! Tests of the first start on the data directory of a stopped etcd, which imports its data.
 
 use super::{Member, OURS, Server, Site, initial_cluster};
 
@@ -25,7 +25,8 @@ fn a_directory_is_imported_once_and_only_if_it_is_complete() {
         etcd.terminate();
         site.run(&format!("cp a.etcd/member/snap/db {value}.db"));
     }
-    // Its election and its publication are in the WAL, and change no data.
+    // Start etcd once more. It appends its election and its published attributes to the WAL, and neither
+    // changes the data.
     site.start(&format!("etcd {flags}")).terminate();
     for (damage, reason) in [
         ("cp ../../old.db snap/db", "may lack entry"),
@@ -80,7 +81,7 @@ fn the_members_of_a_stopped_cluster_form_a_new_one() {
         "still runs etcd",
     );
     others.into_iter().for_each(Server::terminate);
-    // The members come from the data, not from the flags.
+    // The membership is read from the imported data, not from the flags.
     let _ours = start(OURS, "");
     assert_eq!(members.each_ref().map(|member| dump(&site, member)), expected);
     site.run(&format!("{} put k later", members[0].etcdctl()));

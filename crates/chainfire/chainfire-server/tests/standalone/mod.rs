@@ -1,4 +1,4 @@
-//! `hearthd etcd`, used as etcd is: from a shell, with etcdctl, curl and openssl.
+//! Tests of `hearthd etcd`, which is run like etcd itself: from a shell, with etcdctl, curl and openssl.
 
 mod certificates;
 mod cluster;
@@ -16,12 +16,12 @@ use testkit::process::Process;
 
 use crate::common::{PATIENCE, free_ports};
 
-/// Gives a started copy of this binary its arguments, one a line.
+/// Environment variable that passes the arguments to the child process, one per line.
 const ARGUMENTS: &str = "CHAINFIRE_TEST_ETCD_ARGUMENTS";
-/// In a site's shell, the program under test. The real one is `etcd`.
+/// The shell command that runs the program under test. Upstream etcd is run as `etcd`.
 const OURS: &str = "./chainfire";
 
-/// Not a test: the body of `hearthd etcd`.
+/// Entry point of the child process, which acts as `hearthd etcd`. It does nothing in a normal test run.
 #[test]
 #[ignore = "entry point of a child process"]
 fn process() {
@@ -39,7 +39,7 @@ fn process() {
     }
 }
 
-/// A working directory.
+/// A temporary working directory in which shell scripts and servers run.
 struct Site(tempfile::TempDir);
 
 /// A running server; killed when dropped.
@@ -85,7 +85,8 @@ fn initial_cluster(members: &[Member]) -> String {
 }
 
 impl Site {
-    /// `None` if a program is missing.
+    /// Creates the directory, with a wrapper script for the program under test. Returns `None` if a required
+    /// program is missing.
     fn new() -> Option<Site> {
         let site = Site(tempfile::tempdir().unwrap());
         if site
@@ -120,7 +121,7 @@ impl Site {
         command
     }
 
-    /// The script's standard output, or all of its output if it fails.
+    /// Returns the script's standard output, or, if it fails, its standard output and standard error.
     fn try_run(&self, script: &str) -> Result<String, String> {
         let output = self.shell(script).output().unwrap();
         let stdout = String::from_utf8_lossy(&output.stdout).trim().to_owned();

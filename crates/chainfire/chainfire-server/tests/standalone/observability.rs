@@ -1,4 +1,4 @@
-//! Logs and counters, as etcd's operators read them.
+//! Checks that logs and counters have the format that etcd's operators expect.
 
 use super::{Member, OURS, Site, sample};
 

@@ -1,10 +1,12 @@
-//! An etcd operator's procedures on members and their data directories.
+//! Tests of etcd's operational procedures: adding and removing members, restoring snapshots, and
+//! defragmenting.
 
 use super::{Member, OURS, Site, initial_cluster, until};
 
 const ENABLE_AUTH: &str =
     "$C user add root:pw; $C user grant-role root root; $C user add guest:pw; $C auth enable";
 
+/// Reads the key `k` from a member.
 fn value(site: &Site, member: &Member) -> String {
     site.run(&format!("{} get k --print-value-only", member.etcdctl()))
 }
@@ -14,7 +16,7 @@ fn a_joining_member_answers_only_with_the_clusters_state() {
     let Some(site) = Site::new() else { return };
     let [a, b] = ["a", "b"].map(|name| Member::new(name, "http"));
     let _first = site.start(&format!("{OURS} {}", a.flags()));
-    // A member that is ready accepts a change of the membership.
+    // No retry is needed: a member that reports ready must accept a membership change.
     site.run(&format!(
         "C='{}'; $C member add b --learner --peer-urls {}; $C put k v; {ENABLE_AUTH}",
         a.etcdctl(),
@@ -77,7 +79,7 @@ fn a_directory_that_etcds_tools_restored_is_imported_once() {
         let _server = site.start(&format!("{start} --data-dir {directory}"));
         assert_eq!(value(&site, &a), expected);
     }
-    // etcd has run here since.
+    // Starting etcd in the directory after the migration makes Chainfire refuse to start.
     drop(site.start(&format!("etcd {}", a.flags())));
     site.refuses(&format!("timeout 60 {start}"), "from after the migration");
     for part in ["raft", "state"] {
@@ -93,7 +95,8 @@ fn a_directory_that_etcds_tools_restored_is_imported_once() {
         "is missing or empty",
     );
 
-    // A restore that was converted by hand is not imported again, not even from a copy with new file times.
+    // A directory that was converted manually with `restore` is not imported again, even from a copy with new
+    // file times.
     site.run(&format!(
         "etcdctl snapshot restore s.db --data-dir both; {OURS} restore s.db --data-dir both"
     ));

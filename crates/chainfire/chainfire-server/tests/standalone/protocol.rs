@@ -1,4 +1,4 @@
-//! Limits and timing as settings, and the corners of etcd's wire protocol.
+//! Tests of configurable limits and timing, and of edge cases in etcd's wire protocol.
 
 use chainfire_client::wire::etcdserverpb::{
     self as pb, kv_client::KvClient, watch_client::WatchClient, watch_request::RequestUnion,
@@ -50,7 +50,7 @@ fn limits_timing_and_compaction_are_settings() {
     let txn = |count| format!("{{ echo; seq -f 'put k%g v' {count}; echo; echo; }} | {etcdctl} txn");
     site.run(&txn(200));
     site.refuses(&txn(201), "too many operations");
-    // `base64` breaks its lines, which etcd accepts.
+    // `base64` wraps its output in lines, which etcd accepts.
     let put = |bytes| {
         format!(
             "head -c {bytes} /dev/zero | base64 -w 7600 | jq -Rs '{{key: \"YQ==\", value: .}}' | curl -sS --fail-with-body -d @- {url}/v3beta/kv/put"

@@ -1,8 +1,9 @@
-//! Moving data from etcd and back.
+//! Tests of migrating data from etcd to Chainfire and back, through snapshots.
 
 use super::{Member, OURS, Site};
 
-/// History with a compaction at a deletion, large and binary keys, a lease, users and roles.
+/// Shell script that writes the test data: history with a compaction at a deletion, large values, binary
+/// keys, a lease, users and roles.
 const FILL: &str = r#"
     for n in 1 2 3; do $C put /a $n; done; $C put /gone x; $C del /gone; $C compact 6
     $C put /a 4; $C put /b ''; $C put $'\xff\x01' binary; head -c 300000 /dev/zero | tr '\0' v | $C put /large
@@ -13,7 +14,8 @@ const FILL: &str = r#"
     $C role add reader; $C role grant-permission reader read --prefix /a; $C user grant-role alice reader; $C auth enable
 "#;
 
-/// Everything that clients can see of that data, without what names the cluster.
+/// Shell script that prints everything that clients can see of the test data, except for cluster and member
+/// ids.
 const DUMP: &str = r#"
     R="$C --user root:secret"
     for revision in 0 6 7 12; do $R get '' --prefix --rev $revision -w json | jq -c '[.header.revision, .kvs]'; done
@@ -51,7 +53,7 @@ fn data_moves_from_etcd_and_back() {
     let ours = site.start(&format!("{OURS} {flags}"));
     assert!(
         with_client(DUMP) == original,
-        "Chainfire shows other data than etcd"
+        "Chainfire's data differs from etcd's"
     );
     with_client("$C --user root:secret snapshot save back.db; $C --user root:secret put /after 1");
     drop(ours);
@@ -70,9 +72,9 @@ fn data_moves_from_etcd_and_back() {
     let _etcd = site.start(&format!("etcd {flags} --data-dir back"));
     assert!(
         with_client(DUMP) == original,
-        "etcd shows other data after the round trip"
+        "etcd's data differs after the round trip"
     );
-    // These rewrite and rebalance the exported tree.
+    // These commands make etcd rewrite and rebalance the exported tree.
     with_client("R=\"$C --user root:secret\"; $R del --prefix /many/; $R compact --physical 16; $R defrag");
 }
 
@@ -137,7 +139,7 @@ async fn a_hearth_clusters_backup_is_exported_to_etcd() {
         "etcdctl --command-timeout 60s --endpoints http://{}",
         cluster.members[0].client
     );
-    // Debian's etcdctl sends the URL as the authority of these calls.
+    // For these calls, Debian's etcdctl sends the whole URL as the `:authority` header.
     site.run(&format!(
         "{hearth} put a 1; {hearth} put a 2; {hearth} endpoint status --cluster; {hearth} endpoint hashkv"
     ));

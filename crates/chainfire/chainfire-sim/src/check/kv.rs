@@ -1,5 +1,6 @@
-//! The key-value history: acknowledged writes in the order of the log and of real time, reads equal to the model at
-//! their revision and not older than what was acknowledged before.
+//! Checks the key-value history. Acknowledged writes must follow both log order and real-time order. A read
+//! must equal the model's state at its revision, and a linearizable read must not be older than anything
+//! acknowledged before it began.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +19,7 @@ pub(super) fn check(clients: &Clients, replay: &Replay) -> Result<(), String> {
     monotonic(&clients.records)
 }
 
-/// What a client was told would never happen is not in the log.
+/// Checks that no command that was reported as dropped appears in the log.
 fn dropped(clients: &Clients, replay: &Replay) -> Result<(), String> {
     for (index, entry) in &replay.log {
         if entry
@@ -27,7 +28,7 @@ fn dropped(clients: &Clients, replay: &Replay) -> Result<(), String> {
             .is_some_and(|command| clients.dropped.contains(command))
         {
             return Err(format!(
-                "entry {index} was applied although its client was told that it never would be"
+                "entry {index} was applied although it was reported as dropped"
             ));
         }
     }
@@ -38,16 +39,16 @@ fn require(holds: bool, why: &str) -> Result<(), String> {
     if holds { Ok(()) } else { Err(why.to_owned()) }
 }
 
-/// An answer by itself.
+/// Checks one response against the model, independently of the other operations.
 fn one(record: &Record, replay: &Replay) -> Result<(), String> {
     match (&record.asked, &record.outcome) {
         (Asked::Write(_), Outcome::Wrote(answer)) => {
             let told = replay.answers.get(&record.index) == Some(&Ok(answer.clone()));
-            require(told, "the log does not say what its client was told")?;
+            require(told, "the response differs from the log's result")?;
         }
         (Asked::Write(_), Outcome::Refused(error)) if record.index > 0 => {
             let told = replay.answers.get(&record.index) == Some(&Err(*error));
-            require(told, "the log does not say what its client was told")?;
+            require(told, "the response differs from the log's result")?;
         }
         (Asked::Range(range), Outcome::Range(reply)) => {
             let now = known_revision(record, replay)?;
@@ -55,25 +56,25 @@ fn one(record: &Record, replay: &Replay) -> Result<(), String> {
                 && range.revision < replay.compacted_at(record.called)
                 && !range.serializable
             {
-                return Err("it was answered although its revision was compacted".to_owned());
+                return Err("the read succeeded although its revision was compacted".to_owned());
             }
             let expected = replay.model.range_at(range, now);
             if expected.as_ref() != Some(reply) {
-                return Err(format!("the model's state at revision {now} says {expected:?}"));
+                return Err(format!("at revision {now}, the model returns {expected:?}"));
             }
         }
         (Asked::Read(txn), Outcome::Read(reply)) => {
             let now = known_revision(record, replay)?;
             let expected = replay.model.read_txn_at(txn, now);
             if expected.as_ref() != Some(reply) {
-                return Err(format!("the model's state at revision {now} says {expected:?}"));
+                return Err(format!("at revision {now}, the model returns {expected:?}"));
             }
         }
         (Asked::Range(range), Outcome::Refused(OpError::Compacted)) => {
             let gone = range.revision < replay.compacted_at(record.returned);
-            require(gone, "a readable revision was hidden")?;
+            require(gone, "a readable revision was reported as compacted")?;
         }
-        // Judged in the order of real time.
+        // This case is checked together with the real-time order.
         (Asked::Range(_), Outcome::Refused(OpError::FutureRevision)) => {}
         (Asked::Range(_) | Asked::Read(_), Outcome::Refused(error)) => {
             return Err(format!("a read was refused with {error}"));
@@ -83,7 +84,7 @@ fn one(record: &Record, replay: &Replay) -> Result<(), String> {
     Ok(())
 }
 
-/// The revision that a read names; it must have been made before the answer.
+/// Returns the revision in a read's response, after checking that it existed when the read returned.
 fn known_revision(record: &Record, replay: &Replay) -> Result<i64, String> {
     let revision = revision_of(&record.outcome).unwrap_or(0);
     let made = usize::try_from(revision)
@@ -91,8 +92,8 @@ fn known_revision(record: &Record, replay: &Replay) -> Result<i64, String> {
         .and_then(|place| replay.made_at.get(place));
     match made {
         Some(at) if *at <= record.returned => Ok(revision),
-        Some(_) => Err(format!("revision {revision} was made only later")),
-        None => Err(format!("there never was a revision {revision}")),
+        Some(_) => Err(format!("revision {revision} was created after the read returned")),
+        None => Err(format!("revision {revision} never existed")),
     }
 }
 
@@ -101,8 +102,8 @@ fn is_linearizable(record: &Record) -> bool {
     !matches!(&record.asked, Asked::Range(range) if range.serializable)
 }
 
-/// In the order of real time, revisions of linearizable operations and indices of writes do not go back; and a
-/// revision that was acknowledged is no future one.
+/// Checks real-time order. The revisions of linearizable operations and the log indices of writes never
+/// decrease, and an acknowledged revision is never reported as a future one.
 fn real_time(records: &[Record]) -> Result<(), String> {
     let mut returns: Vec<&Record> = records
         .iter()
@@ -116,19 +117,19 @@ fn real_time(records: &[Record]) -> Result<(), String> {
     let mut index = 0;
     for record in calls {
         while let Some(earlier) = before.next_if(|earlier| earlier.returned < record.called) {
-            // A serializable answer too tells a revision that was committed.
+            // A serializable response also proves that its revision was committed.
             revision = revision.max(revision_of(&earlier.outcome).unwrap_or(0));
             index = index.max(earlier.index);
         }
         let seen = revision_of(&record.outcome).unwrap_or(i64::MAX);
         if seen < revision {
             return Err(format!(
-                "revision {revision} was known before this began, which saw {seen}: {record:?}"
+                "revision {revision} was known before this operation began, but it saw {seen}: {record:?}"
             ));
         }
         if record.index > 0 && record.index < index {
             return Err(format!(
-                "entry {index} was acknowledged before this began: {record:?}"
+                "entry {index} was acknowledged before this operation began: {record:?}"
             ));
         }
         if let (Asked::Range(range), Outcome::Refused(OpError::FutureRevision)) =
@@ -136,14 +137,15 @@ fn real_time(records: &[Record]) -> Result<(), String> {
             && range.revision <= revision
         {
             return Err(format!(
-                "revision {revision} was known before this called it a future one: {record:?}"
+                "revision {revision} was already known, but this read reported a future revision: {record:?}"
             ));
         }
     }
     Ok(())
 }
 
-/// Serializable reads of one process of a member do not go back.
+/// Checks that the revisions of the reads served by one process of a member never decrease. This includes
+/// serializable reads.
 fn monotonic(records: &[Record]) -> Result<(), String> {
     let mut newest: BTreeMap<(u64, u64), i64> = BTreeMap::new();
     let mut reads: Vec<&Record> = records
@@ -154,10 +156,11 @@ fn monotonic(records: &[Record]) -> Result<(), String> {
     for record in reads {
         let revision = revision_of(&record.outcome).unwrap_or(0);
         let newest = newest.entry((record.node, record.life)).or_default();
-        // Both are answered at once when they are answered: the order of answers is the order of looking.
+        // A read returns at the moment at which it is evaluated, so the order of responses is the order of
+        // evaluation.
         if revision < *newest {
             return Err(format!(
-                "the member had answered with revision {newest} before: {record:?}"
+                "the member had already responded with revision {newest}: {record:?}"
             ));
         }
         *newest = revision;

@@ -1,4 +1,4 @@
-//! Leases: none ends before its time, and none lives long after it.
+//! Checks lease expiry: no lease expires before its TTL has passed, and none survives long after it.
 
 use testkit::sim::{MS, World};
 
@@ -6,23 +6,24 @@ use super::Replay;
 use crate::Chainfire;
 use crate::leases::Lease;
 
-/// A renewal whose answer was lost may have been made so long after its call, microseconds.
+/// How long after its call a renewal whose response was lost may still have taken effect.
 const RENEWAL_UNDER_WAY_US: u64 = 8_000 * MS;
-/// How long after its time a lease may live when nothing fails: a look at the timers, a proposal, a slow start of a
-/// leader's duty. Microseconds.
+/// How long a lease may outlive its TTL without faults. This covers a timer check, a proposal, and a new
+/// leader's delay in starting its timers.
 const LATE_US: u64 = 3_000 * MS;
-/// How long after healing there may be no leader, microseconds.
+/// How long the cluster may be without a leader after the faults have ended.
 const ELECTION_US: u64 = 8_000 * MS;
 
-/// A second of a member's own clock, in microseconds of true time.
+/// Returns the length of one second of a member's local clock, in microseconds of true time.
 fn own_second(world: &World<'_, Chainfire>, node: u64) -> u64 {
     world.tick_us(node) * 10
 }
 
-/// The shortest and the longest second of a leader between two times.
+/// Returns the shortest and the longest local second among `leader` and all members that led between `from`
+/// and `to`.
 fn seconds(world: &World<'_, Chainfire>, leader: u64, from: u64, to: u64) -> (u64, u64) {
     let leaders = &world.service.leases.leaders;
-    // Whoever led at the beginning too: it became leader before.
+    // Include the member that was already the leader at `from`.
     let first = leaders
         .iter()
         .filter(|(at, _)| *at <= from)
@@ -42,14 +43,15 @@ fn seconds(world: &World<'_, Chainfire>, leader: u64, from: u64, to: u64) -> (u6
     })
 }
 
-/// The end of one life of a lease, if it ended: time and the term of its expiry.
+/// Returns when this grant of a lease ended, if it did, and the term of its expiry (`None` if it was
+/// revoked).
 fn end_of(lease: &Lease, replay: &Replay) -> Option<(u64, Option<u64>)> {
     let mine = |(id, at, _): &&(i64, u64, Option<u64>)| *id == lease.id && *at >= lease.granted;
     replay.ended.iter().find(mine).map(|(_, at, by)| (*at, *by))
 }
 
-/// Nothing expires before its time to live is over since the grant and since the last renewal that its owner heard of,
-/// by the true clock and as fast as the clock of the leader runs that ended it.
+/// Checks that no lease expires less than one TTL after its grant or its last acknowledged renewal. The TTL
+/// is converted to true time with the fastest clock among the leaders involved.
 pub(super) fn never_early(world: &World<'_, Chainfire>, replay: &Replay) -> Result<(), String> {
     for lease in &world.service.leases.all {
         let Some((at, Some(term))) = end_of(lease, replay) else {
@@ -67,7 +69,7 @@ pub(super) fn never_early(world: &World<'_, Chainfire>, replay: &Replay) -> Resu
             .max()
             .unwrap_or(0)
             .max(lease.granted);
-        // Every leader since then may have counted a part of it.
+        // Any leader since the last renewal may have measured part of the TTL.
         let ttl_us = lease.ttl_s.cast_unsigned() * seconds(world, leader, last, at).0;
         // Clocks are read in whole milliseconds.
         if at + 2 * MS < last + ttl_us {
@@ -83,7 +85,7 @@ pub(super) fn never_early(world: &World<'_, Chainfire>, replay: &Replay) -> Resu
     Ok(())
 }
 
-/// After healing, a lease that nobody renews is gone within its time to live and a bound.
+/// Checks that, once the faults have ended, a lease without renewals expires within its TTL plus a margin.
 pub(super) fn gone_in_time(world: &World<'_, Chainfire>, replay: &Replay) -> Result<(), String> {
     if let Some((id, _)) = replay.model.leases.iter().next() {
         return Err(format!("lease {id} never ended"));
@@ -95,7 +97,7 @@ pub(super) fn gone_in_time(world: &World<'_, Chainfire>, replay: &Replay) -> Res
         let Some(leader) = world.leader_of_term(term) else {
             continue;
         };
-        // A renewal takes effect between its call and its answer.
+        // A renewal takes effect between its call and its response, so assume the latest possible time.
         let renewals = lease.renewals.iter().map(|renewal| {
             renewal
                 .acknowledged

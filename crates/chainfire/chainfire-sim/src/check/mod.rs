@@ -1,4 +1,4 @@
-//! What clients saw, judged against the log replayed on the model.
+//! Checks the history that clients observed against a replay of the Raft log on the reference model.
 
 mod kv;
 mod lease;
@@ -15,23 +15,23 @@ use crate::Chainfire;
 use crate::audit::Entry;
 use crate::model::Model;
 
-/// The log, replayed.
+/// The result of replaying the log on the model. Times are microseconds of true time.
 pub(crate) struct Replay {
     pub(crate) model: Model,
     pub(crate) log: BTreeMap<u64, Entry>,
-    /// What the model answered to each command.
+    /// The model's result for each command, by log index.
     pub(crate) answers: BTreeMap<u64, Result<Answer, OpError>>,
-    /// True time at which each revision was first applied anywhere; the place is the revision.
+    /// When each revision was first applied on any member, indexed by revision.
     pub(crate) made_at: Vec<u64>,
-    /// Compactions: index, time, revision.
+    /// The time and revision of each compaction.
     pub(crate) compactions: Vec<(u64, i64)>,
-    /// Ends of leases: id, time, by expiry in this term (else by revocation).
+    /// For each lease that ended: its id, the time, and the term of its expiry (`None` if it was revoked).
     pub(crate) ended: Vec<(i64, u64, Option<u64>)>,
-    /// Grants: id, time.
+    /// The id and time of each lease grant.
     pub(crate) granted: Vec<(i64, u64)>,
 }
 
-/// Replays the log on the model; every answer of the members must be the model's.
+/// Replays the log on the model, and checks that each result of the members equals the model's.
 fn replay(log: BTreeMap<u64, Entry>) -> Result<Replay, String> {
     let mut replay = Replay {
         model: Model::new(),
@@ -45,7 +45,9 @@ fn replay(log: BTreeMap<u64, Entry>) -> Result<Replay, String> {
     let mut last = log.keys().next().map_or(0, |first| first - 1);
     for (index, entry) in &log {
         if *index != last + 1 {
-            return Err(format!("nobody applied the entries between {last} and {index}"));
+            return Err(format!(
+                "no member applied the entries between {last} and {index}"
+            ));
         }
         last = *index;
         if let Some(bytes) = &entry.command {
@@ -61,12 +63,13 @@ fn replay(log: BTreeMap<u64, Entry>) -> Result<Replay, String> {
 impl Replay {
     fn step(&mut self, index: u64, entry: &Entry, command: &Command) -> Result<(), String> {
         let leases: Vec<i64> = self.model.leases.keys().copied().collect();
-        let void = matches!(
-            command,
-            Command::Expire(of) | Command::Checkpoint(of, _) if of.term != entry.term
-        );
+        let void = match command {
+            Command::Expire(lease_set) | Command::Checkpoint(lease_set, _) => lease_set.term != entry.term,
+            _ => false,
+        };
         let expected = if void {
-            // By the clock of a leader of another term: nothing happens, and the answer is nobody's.
+            // A leader of another term made this decision by its own clock, so the entry must have no effect
+            // and no result.
             Ok(Answer::Done(0))
         } else {
             self.model.apply(index, command)
@@ -84,7 +87,7 @@ impl Replay {
             let got = Answer::decode(&entry.answer);
             if got != expected {
                 return Err(format!(
-                    "entry {index}, {command:?}, was answered\n  {got:?}\nbut the model says\n  {expected:?}"
+                    "entry {index}, {command:?}, returned\n  {got:?}\nbut the model returned\n  {expected:?}"
                 ));
             }
         }
@@ -104,17 +107,17 @@ impl Replay {
         Ok(())
     }
 
-    /// What the log says of a lease, for whoever reads a finding.
+    /// Describes the log entries that concern a lease, for failure messages.
     pub(crate) fn story(&self, id: i64) -> Vec<String> {
         let entries = self.log.iter().filter_map(|(index, entry)| {
             let what = match Command::decode(entry.command.as_ref()?)? {
                 Command::Grant(grant) if grant.id == id => "granted".to_owned(),
                 Command::Revoke(revoke) if revoke.id == id => "revoked".to_owned(),
                 Command::Checkpoint(of, left) if of.ids.contains(&id) => {
-                    format!("there is left {left:?} s of {of:?}")
+                    format!("checkpointed {left:?} s for {of:?}")
                 }
                 Command::Expire(of) if of.ids.contains(&id) => {
-                    format!("run out with {of:?}")
+                    format!("expired with {of:?}")
                 }
                 _ => return None,
             };
@@ -125,14 +128,15 @@ impl Replay {
         entries.collect()
     }
 
-    /// Oldest readable revision for sure at a time, and at most: compactions that were applied by somebody then.
+    /// Returns the highest compaction revision that any member had applied by `time`, or -1 if there was
+    /// none.
     pub(crate) fn compacted_at(&self, time: u64) -> i64 {
         let before = self.compactions.iter().filter(|(at, _)| *at <= time);
         before.map(|(_, revision)| *revision).max().unwrap_or(-1)
     }
 }
 
-/// Judges a whole run.
+/// Runs every checker on a finished simulation.
 pub(crate) fn all(world: &mut World<'_, Chainfire>) -> Result<(), String> {
     let log = world.service.notes.log.lock().clone();
     let replay = replay(log)?;

@@ -1,5 +1,6 @@
-//! The registers, keys used with single-key operations only, once more: any order that fits real time and the answers
-//! will do, whatever the log says. Unknown outcomes are searched. (porcupine-rs.)
+//! Checks the registers (keys that get only single-key operations) for linearizability, independently of the
+//! log. Any order that fits real time and the responses is accepted, and both possibilities of an unknown
+//! outcome are searched. The search uses porcupine-rs.
 
 use std::collections::BTreeMap;
 
@@ -12,6 +13,7 @@ use crate::clients::{Outcome, Record};
 use crate::ops::Asked;
 
 pub(super) fn check(records: &[Record]) -> Result<(), String> {
+    // The history checker works on integers, so each distinct key and value gets a number.
     let mut numbers: BTreeMap<Bytes, u64> = BTreeMap::new();
     let mut number = |of: &Bytes| {
         let next = numbers.len() as u64 + 1;
@@ -33,7 +35,8 @@ pub(super) fn check(records: &[Record]) -> Result<(), String> {
     history::check(&history)
 }
 
-/// The operation on a register, if it is one and may have happened.
+/// Converts a record to a register operation. Returns `None` if it is not one, or if it certainly had no
+/// effect.
 fn register(record: &Record, number: &mut impl FnMut(&Bytes) -> u64) -> Option<(Bytes, Op)> {
     let unknown = matches!(record.outcome, Outcome::Unknown);
     match &record.asked {

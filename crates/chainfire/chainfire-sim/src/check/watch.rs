@@ -1,5 +1,6 @@
-//! The nine properties of watches: ordered, unique, atomic, reliable, resumable, bookmarkable, filtered, with the pair
-//! before, and creations told as such.
+//! Checks the nine properties of watches. Event delivery must be ordered, unique, atomic, reliable,
+//! resumable, bookmarkable and filtered. Events must also carry the correct previous pair, and mark key
+//! creations as such.
 
 use chainfire_client::wire::mvccpb::{Event as PbEvent, KeyValue as PbKeyValue, event::EventType};
 use chainfire_core::watch::{Response, Say, WatchEvent};
@@ -13,7 +14,8 @@ use crate::watchers::{Watcher, Wish};
 
 pub(super) fn check(world: &World<'_, Chainfire>, replay: &Replay) -> Result<(), String> {
     for (number, watcher) in world.service.watchers.all.iter().enumerate() {
-        // Everything must have arrived where nothing hinders it.
+        // In safety mode all faults have ended, so a watcher that is still open must have received every
+        // event.
         let complete = watcher.open && world.options().mode == Mode::Safety;
         one(watcher, replay, complete).map_err(|why| {
             format!(
@@ -25,14 +27,15 @@ pub(super) fn check(world: &World<'_, Chainfire>, replay: &Replay) -> Result<(),
     Ok(())
 }
 
-/// An event that a watcher should be told.
+/// An event that a watcher should receive.
 struct Expected<'a> {
     revision: i64,
     event: &'a PbEvent,
-    /// It is the last of its revision.
+    /// Whether this is the last matching event of its revision.
     last: bool,
 }
 
+/// Returns the model's events from revision `start` on that match the watch.
 fn expected<'a>(wish: &'a Wish, replay: &'a Replay, start: i64) -> Vec<Expected<'a>> {
     let mut all: Vec<Expected<'_>> = Vec::new();
     for (revision, events) in replay.model.events(start) {
@@ -59,13 +62,14 @@ fn expected<'a>(wish: &'a Wish, replay: &'a Replay, start: i64) -> Vec<Expected<
     all
 }
 
-/// Where one watcher stands while its responses are read.
+/// Checks the responses of one watcher, in order, against the events that it should receive.
 struct Reader<'a> {
     wish: &'a Wish,
     replay: &'a Replay,
     wanted: Vec<Expected<'a>>,
-    /// How many of them have been told.
+    /// Number of expected events that have been received so far.
     told: usize,
+    /// Whether the last response ended in the middle of a revision.
     fragment: bool,
     start: i64,
     over: bool,
@@ -119,7 +123,9 @@ impl Reader<'_> {
         }
     }
 
-    /// The next events, each the one that is due: ordered, unique, reliable, filtered. A revision is whole.
+    /// Checks that `events` are exactly the next expected ones, which proves that delivery is ordered,
+    /// unique, reliable and filtered. Also checks that a revision is split only in responses that are marked
+    /// as fragments.
     fn events(
         &mut self,
         at: u64,
@@ -128,10 +134,10 @@ impl Reader<'_> {
         fragment: bool,
     ) -> Result<(), String> {
         if events.is_empty() {
-            return Err("it was told no events".to_owned());
+            return Err("it received an empty list of events".to_owned());
         }
         if fragment && !self.wish.fragment {
-            return Err("it was sent a fragment and wants none".to_owned());
+            return Err("it received a fragment but did not request fragments".to_owned());
         }
         for event in events {
             let due = self
@@ -139,10 +145,13 @@ impl Reader<'_> {
                 .get(self.told)
                 .ok_or_else(|| format!("{event:?} never happened"))?;
             if due.revision > revision {
-                return Err(format!("the header says {revision}, an event {}", due.revision));
+                return Err(format!(
+                    "the header has revision {revision}, but an event has {}",
+                    due.revision
+                ));
             }
             same(event, due.event)
-                .map_err(|why| format!("{why}: it was told {event:?}, due was {:?}", due.event))?;
+                .map_err(|why| format!("{why}: received {event:?}, expected {:?}", due.event))?;
             self.previous(at, event, due)?;
             self.told += 1;
         }
@@ -152,17 +161,17 @@ impl Reader<'_> {
             .and_then(|last| self.wanted.get(last))
             .is_none_or(|due| due.last);
         if whole == fragment {
-            return Err("a revision came in parts that are not marked as such".to_owned());
+            return Err("the fragment flag does not match the revision boundary".to_owned());
         }
         self.fragment = fragment;
         Ok(())
     }
 
-    /// The pair before, where wished for and not compacted.
+    /// Checks an event's previous pair. It must be present if it was requested and has not been compacted.
     fn previous(&self, at: u64, told: &WatchEvent, due: &Expected<'_>) -> Result<(), String> {
         let kv = due.event.kv.clone().unwrap_or_default();
         let created = due.event.r#type() == EventType::Put && kv.version == 1;
-        // As etcd has it: the pair before the revision, also where the revision changes the key twice.
+        // As in etcd, this is the pair before the whole revision, even if the revision changes the key twice.
         let was = self
             .replay
             .model
@@ -173,16 +182,16 @@ impl Reader<'_> {
             (Some(told), Some(was)) if self.wish.prev_kv && equal(told, was) => Ok(()),
             (None, Some(_)) if !self.wish.prev_kv || self.replay.compacted_at(at) >= due.revision => Ok(()),
             (told, was) => Err(format!(
-                "the pair before revision {} was {was:?}, it was told {told:?}",
+                "the pair before revision {} was {was:?}, but the watcher received {told:?}",
                 due.revision
             )),
         }
     }
 
-    /// Nothing up to here is missing.
+    /// Checks that every event up to the revision of a progress notification has been received.
     fn progress(&self, revision: i64) -> Result<(), String> {
         if self.fragment {
-            return Err("progress was told in the middle of a revision".to_owned());
+            return Err("progress was reported in the middle of a revision".to_owned());
         }
         match self.wanted.get(self.told) {
             Some(due) if due.revision <= revision && due.revision >= self.start => Err(format!(
@@ -193,7 +202,7 @@ impl Reader<'_> {
         }
     }
 
-    /// A watcher is cancelled for history's sake only when what it wants next is gone.
+    /// Checks that compaction cancels a watcher only if the next revision that it needs has been compacted.
     fn canceled(&self, at: u64, compact_revision: i64) -> Result<(), String> {
         if compact_revision == 0 {
             return Ok(());
@@ -215,7 +224,7 @@ impl Reader<'_> {
         match self.wanted.get(self.told) {
             None => Ok(()),
             Some(due) => Err(format!(
-                "it was never told of {:?} at revision {}",
+                "it never received {:?} at revision {}",
                 due.event, due.revision
             )),
         }
@@ -238,10 +247,10 @@ fn same(told: &WatchEvent, due: &PbEvent) -> Result<(), &'static str> {
         EventKind::Delete => EventType::Delete,
     };
     if kind == EventType::Put && (kv.version == 1) != (kv.create_revision == kv.mod_revision) {
-        return Err("a creation is not told as one");
+        return Err("the version and the create revision disagree on whether the key is new");
     }
     match &due.kv {
         Some(was) if kind == due.r#type() && equal(kv, was) => Ok(()),
-        _ => Err("another event was due"),
+        _ => Err("a different event was expected"),
     }
 }
