@@ -1,5 +1,5 @@
-//! Passkeys over the pages, with a device of our own: what signs in, and what a thief has tried. A real browser is in
-//! `chromium.rs`.
+//! Passkey registration and sign-in through the HTML pages, using a software authenticator. Covers both
+//! normal use and attacks. Tests with a real browser are in `chromium.rs`.
 
 mod refusals;
 
@@ -10,10 +10,10 @@ use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair, KeyPair
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
-/// Somebody is there, and the device has checked who.
+/// The WebAuthn flags "user present" (0x01) and "user verified" (0x04).
 const VERIFIED: u8 = 0x05;
 
-/// What a telephone or a security key does.
+/// A software WebAuthn authenticator, in place of a phone or a security key.
 pub(crate) struct Device {
     pair: EcdsaKeyPair,
     id: &'static str,
@@ -21,6 +21,7 @@ pub(crate) struct Device {
     counter: u32,
 }
 
+/// Returns the value of the first HTML attribute called `name` in `page`.
 fn attribute(page: &str, name: &str) -> String {
     let (_, rest) = page
         .split_once(&format!("{name}=\""))
@@ -42,6 +43,7 @@ fn client_data(kind: &str, challenge: &str) -> String {
 }
 
 impl Device {
+    /// Returns the fixed part of the authenticator data: relying party ID hash, flags and signature counter.
     fn head(&self, flags: u8) -> Vec<u8> {
         [
             sha256(b"aegis.test"),
@@ -51,7 +53,7 @@ impl Device {
         .concat()
     }
 
-    /// Makes a passkey for whoever is signed in to the browser.
+    /// Registers a new passkey for the user who is signed in to `browser`.
     pub(crate) async fn register(server: &Server, browser: &mut Browser, id: &'static str) -> (Self, Answer) {
         let page = browser.get(server, "/account").await;
         let token = field(&page.text, "token").unwrap();
@@ -73,12 +75,15 @@ impl Device {
         (device, made)
     }
 
+    /// Submits this device's credential to the account page in response to `challenge`.
     async fn make(&self, server: &Server, browser: &mut Browser, challenge: &str) -> Answer {
         let page = browser.get(server, "/account").await;
         let token = field(&page.text, "token").unwrap();
         let (x, y) = self.pair.public_key().as_ref()[1..].split_at(32);
         let length = u16::try_from(self.id.len()).unwrap().to_be_bytes();
-        let head = self.head(VERIFIED | 0x40);
+        let head = self.head(VERIFIED | 0x40); // "attested credential data included"
+        // After the header come the AAGUID, the credential ID with its length, and the ES256 public key in
+        // COSE format.
         let data = [
             head.as_slice(),
             &[0; 16],
@@ -101,7 +106,7 @@ impl Device {
         browser.submit(server, "/account", &fields).await
     }
 
-    /// The form that the page's script sends.
+    /// Signs `challenge` and returns the form fields that the sign-in page's script would send.
     fn sign(&mut self, challenge: &str, flags: u8) -> Vec<(&'static str, String)> {
         self.counter += 1;
         let client = client_data("get", challenge);
@@ -132,7 +137,7 @@ async fn challenge(server: &Server) -> String {
     attribute(&page.text, "data-challenge")
 }
 
-/// A browser in which somebody is signed in by password.
+/// Returns a browser in which user `name` has signed in with a password.
 async fn signed_in(server: &Server, name: &str) -> Browser {
     let mut browser = Browser::default();
     let page = browser.get(server, "/account").await;
@@ -187,7 +192,8 @@ async fn a_passkey_signs_its_person_in_until_it_is_removed() {
     .await;
     assert_eq!(refused.status, 401, "{}", refused.text);
 
-    // An administrator helps whoever has lost it, or has found one that a thief had added.
+    // An administrator can remove a user's passkeys, for example when one is lost or was added by an
+    // attacker.
     let (mut device, _) = Device::register(&server, &mut browser, "two").await;
     let who = As::Token(root);
     let path = "/v1/users/ada/factor";
@@ -213,14 +219,18 @@ async fn what_a_thief_has_of_a_passkey_opens_nothing() {
     let fields = device.sign(&challenge(&server).await, VERIFIED);
     assert_eq!(show(&server, &mut Browser::default(), &fields).await.status, 303);
     let again = show(&server, &mut Browser::default(), &fields).await;
-    assert_eq!(again.status, 401, "a signature counts once: {}", again.text);
-    // The device was found, and nobody knows its PIN.
+    assert_eq!(
+        again.status, 401,
+        "a signature must be accepted only once: {}",
+        again.text
+    );
+    // A stolen device without its PIN reports "user present" but not "user verified".
     let unverified = device.sign(&challenge(&server).await, 0x01);
     assert_eq!(
         show(&server, &mut Browser::default(), &unverified).await.status,
         401
     );
-    // A copy, which does not know how often the other has signed.
+    // A cloned device has a signature counter that is behind the original's.
     device.counter = 0;
     let copied = device.sign(&challenge(&server).await, VERIFIED);
     assert!(
@@ -230,7 +240,7 @@ async fn what_a_thief_has_of_a_passkey_opens_nothing() {
             .contains("cloned")
     );
     device.counter = 100;
-    // A challenge of the thief's own, and one that was given out for something else.
+    // Neither a made-up challenge nor a registration challenge is valid for signing in.
     let mut eves = signed_in(&server, "eve").await;
     let (eve, _) = Device::register(&server, &mut eves, "two").await;
     let page = eves.get(&server, "/account").await;
@@ -251,7 +261,7 @@ async fn what_a_thief_has_of_a_passkey_opens_nothing() {
         .await;
         assert_eq!(refused.status, 401, "{challenge}");
     }
-    // One page adds one passkey.
+    // A registration challenge adds only one passkey.
     for (id, status) in [("three", 200), ("four", 401)] {
         let another = Device {
             pair: EcdsaKeyPair::generate(&ECDSA_P256_SHA256_ASN1_SIGNING).unwrap(),
@@ -262,7 +272,7 @@ async fn what_a_thief_has_of_a_passkey_opens_nothing() {
         let made = another.make(&server, &mut eves, &registration).await;
         assert_eq!(made.status, status, "{}", made.text);
     }
-    // What was asked of her browser does not add a passkey in another one, nor does what any page shows.
+    // Neither Eve's registration challenge nor a sign-in challenge can add a passkey in root's browser.
     for challenge in [registration, challenge(&server).await] {
         assert_eq!(eve.make(&server, &mut browser, &challenge).await.status, 401);
     }
@@ -275,7 +285,7 @@ async fn nobodys_passkey_is_taken_for_somebody_else() {
     let mut roots = signed_in(&server, "root").await;
     let (mut device, _) = Device::register(&server, &mut roots, "one").await;
     let mut eves = signed_in(&server, "eve").await;
-    // Under the same id, which devices choose.
+    // Devices choose the credential ID, so Eve can register the same ID as root.
     let (mut eve, made) = Device::register(&server, &mut eves, "one").await;
     assert_eq!(made.status, 200, "{}", made.text);
     let own = show(

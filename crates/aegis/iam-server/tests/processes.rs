@@ -1,4 +1,5 @@
-//! Aegis as a process runs it, over a real Chainfire: two replicas, a server that embeds the decision, real TLS.
+//! End-to-end test of Aegis with a real Chainfire process and real TLS: two Aegis replicas, and an authorizer
+//! embedded as in other services.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -24,14 +25,14 @@ use test_env::wait;
 const DOMAIN: &str = "hearth.test";
 const TOKEN: &str = "bootstrap-token-0123456789abcdef";
 const PASSWORD: &str = "correct horse battery";
-/// Every wait ends by then, on a machine that does much else.
+/// Upper bound for every wait. It is generous because the host may be under load.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 fn free_port() -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], test_env::keep_port().unwrap()))
 }
 
-/// A folder with the cluster's certificates, and the store.
+/// A single Chainfire member, and a directory with the cluster's certificates.
 struct Cluster {
     store: Member,
     pki: Pki,
@@ -97,7 +98,7 @@ impl Cluster {
         }
     }
 
-    /// A server that embeds the decision, as PlasmaVMC and FlashDNS do.
+    /// Starts an embedded authorizer, as PlasmaVMC and FlashDNS do.
     async fn other_server(&self, issuer: &str, tasks: &Tasks) -> Authorizer {
         let client = self.client("service/plasmavmc");
         Authorizer::start(client, AuthorizerConfig::new(issuer, DOMAIN), tasks)
@@ -118,6 +119,7 @@ fn boot(username: &str) -> BootstrapRequest {
     }
 }
 
+/// Signs in as `username` and returns a client whose access token may create credentials.
 async fn signed_in(client: &AegisClient, username: &str) -> AegisClient {
     let request = SessionRequest {
         username: username.to_owned(),
@@ -137,7 +139,8 @@ async fn two_replicas_one_world_and_a_server_that_watches_it() {
     let one = free_port();
     let two = free_port();
     let issuer = format!("https://{one}");
-    // Both start at the same time on an empty store: one makes the world, the other finds it.
+    // Both replicas start at the same time on an empty store. One creates the initial state, and the other
+    // reads it.
     let (first, second) = tokio::join!(
         iam_server::run(cluster.config("aegis-1", one, &issuer), tasks.clone()),
         iam_server::run(cluster.config("aegis-2", two, &issuer), tasks.clone())
@@ -148,16 +151,16 @@ async fn two_replicas_one_world_and_a_server_that_watches_it() {
     let here = AegisClient::new(&issuer, &cluster.ca()).unwrap();
     let there = AegisClient::new(&format!("https://{two}"), &cluster.ca()).unwrap();
 
-    // The bootstrap, raced over both replicas.
+    // Send concurrent bootstrap requests to both replicas.
     let boot_one = boot("root");
     let boot_two = boot("toor");
     let (a, b) = tokio::join!(here.bootstrap(&boot_one), there.bootstrap(&boot_two));
     let admin = match (a, b) {
         (Ok(_), Err(ClientError::Api { .. })) => "root",
         (Err(ClientError::Api { .. }), Ok(_)) => "toor",
-        other => panic!("exactly one wins: {other:?}"),
+        other => panic!("exactly one bootstrap must succeed: {other:?}"),
     };
-    // The other replica knows the administrator as soon as its watch does.
+    // The other replica learns of the administrator through its watch.
     let request = SessionRequest {
         username: admin.to_owned(),
         password: PASSWORD.to_owned(),
@@ -183,7 +186,8 @@ async fn two_replicas_one_world_and_a_server_that_watches_it() {
     assert!(tasks.finished(PATIENCE).await);
 }
 
-/// What the store holds of secrets is ciphertext, hashes included: whoever reads it can guess at nothing.
+/// Secrets are stored encrypted, including password hashes, so read access to Chainfire does not allow
+/// offline guessing.
 async fn secrets_are_sealed(cluster: &Cluster) {
     let client = cluster.client("operator/root");
     let listing = client.list("/aegis/v1/secret/").await.unwrap();
@@ -195,7 +199,8 @@ async fn secrets_are_sealed(cluster: &Cluster) {
     }
 }
 
-/// Both replicas have written to it, at times at the same moment.
+/// The audit log verifies against its checkpoint although both replicas have appended to it, sometimes
+/// concurrently.
 async fn the_trail_is_whole(root: &AegisClient, there: &AegisClient) {
     let state = root.audit_state().await.unwrap();
     let key: trail::LogKey = state.key.parse().unwrap();
@@ -207,7 +212,10 @@ async fn the_trail_is_whole(root: &AegisClient, there: &AegisClient) {
         }
     }
     assert_eq!(verifier.finish(&signed).unwrap().size, signed.size);
-    assert!(there.audit_state().await.is_err(), "not for everybody");
+    assert!(
+        there.audit_state().await.is_err(),
+        "the audit state must require authentication"
+    );
 }
 
 async fn rights_reach_the_server(root: &AegisClient, there: &AegisClient, authorizer: &Authorizer) {
@@ -242,7 +250,7 @@ async fn rights_reach_the_server(root: &AegisClient, there: &AegisClient, author
     })
     .await;
     let token = tokens.access_token;
-    let actor = eventually("the new user at the server", async || {
+    let actor = eventually("the new user at the authorizer", async || {
         authorizer.authenticate(&token, SystemTime::now()).ok()
     })
     .await;
@@ -256,7 +264,8 @@ async fn rights_reach_the_server(root: &AegisClient, there: &AegisClient, author
         authorizer.check(&actor, "vmc.vm.create", &vm).ok()
     })
     .await;
-    // Taken away: visible through the watch, well within the five seconds that a partition may take.
+    // A revocation arrives through the watch, normally well within the five seconds allowed during a
+    // partition.
     root.delete_binding(&binding.id.to_string()).await.unwrap();
     let begun = Instant::now();
     eventually("the revocation", async || {
@@ -271,13 +280,13 @@ async fn rights_reach_the_server(root: &AegisClient, there: &AegisClient, author
     root.change_user("otto", &UserChange { disabled: true })
         .await
         .unwrap();
-    eventually("the disabling", async || {
+    eventually("the disabled user's token to be revoked", async || {
         (authorizer.authenticate(&token, SystemTime::now()) == Err(AuthnError::Revoked)).then_some(())
     })
     .await;
     let refused = there.refresh(&tokens.refresh_token.unwrap()).await.unwrap_err();
     assert!(matches!(refused, ClientError::OAuth { .. }), "{refused:?}");
-    // A revision from the store that nobody's policy changed at is reached too.
+    // `at_least` also returns for a Chainfire revision at which no policy changed.
     let ahead = authorizer.revision();
     assert_eq!(authorizer.at_least(ahead, PATIENCE).await, Ok(()));
     let check = CheckRequest {
@@ -321,7 +330,7 @@ async fn service_accounts_and_groups(root: &AegisClient) {
     assert!(trail.next_page.is_some());
 }
 
-/// The command line on one machine, the browser on another replica's doorstep.
+/// Runs the device authorization flow: the CLI polls while the user approves in a browser.
 async fn device_flow(cluster: &Cluster, client: &AegisClient, issuer: &str, admin: &str) {
     let begun = client.device_begin(None).await.unwrap();
     let interval = Duration::from_secs(begun.interval);
@@ -404,7 +413,7 @@ async fn device_flow(cluster: &Cluster, client: &AegisClient, issuer: &str, admi
     );
 }
 
-/// Neither side talks to somebody of another cluster.
+/// TLS connections fail with a peer whose certificate is from another cluster, forged or expired.
 async fn trust_is_checked(cluster: &Cluster, issuer: &str) {
     let foreign = Pki::new(DOMAIN);
     let client = AegisClient::new(issuer, &foreign.ca()).unwrap();
@@ -412,7 +421,7 @@ async fn trust_is_checked(cluster: &Cluster, issuer: &str) {
         matches!(client.roles().await, Err(ClientError::Unreachable { .. })),
         "a server of another CA"
     );
-    // A certificate of another CA with the same words in it, shown to our server.
+    // A client certificate with a valid identity, but issued by another CA.
     let mut files = foreign.issue("service/aegis");
     files.ca = cluster.ca();
     let intruder = AegisClient::with_identity(issuer, &Identity::load(&files).unwrap()).unwrap();
@@ -420,7 +429,7 @@ async fn trust_is_checked(cluster: &Cluster, issuer: &str) {
         matches!(intruder.whoami().await, Err(ClientError::Unreachable { .. })),
         "a client of another CA"
     );
-    // A certificate that a node made with its own, for the operator.
+    // An operator certificate that a node signed with its own key.
     let node = cluster.pki.issue("node/thief");
     let read = |path: &Path| std::fs::read_to_string(path).unwrap();
     let own = rcgen::KeyPair::from_pem(&read(&node.key)).unwrap();
@@ -435,9 +444,9 @@ async fn trust_is_checked(cluster: &Cluster, issuer: &str) {
     let forger = AegisClient::with_identity(issuer, &Identity::load(&node).unwrap()).unwrap();
     assert!(
         matches!(forger.whoami().await, Err(ClientError::Unreachable { .. })),
-        "a certificate that its holder made"
+        "a certificate signed by a node"
     );
-    // One of ours that has expired.
+    // An expired certificate from this cluster's CA.
     let files = cluster.pki.issue_for("service/late", Duration::ZERO);
     tokio::time::sleep(Duration::from_millis(1500)).await;
     let late = AegisClient::with_identity(issuer, &Identity::load(&files).unwrap()).unwrap();
@@ -448,7 +457,7 @@ async fn trust_is_checked(cluster: &Cluster, issuer: &str) {
 }
 
 async fn certificates_renew(cluster: &Cluster, issuer: &str) {
-    // Nearly at its end: made to live ten seconds (and backdated five minutes for slow clocks).
+    // Start with a short-lived certificate, so that the renewed one expires later.
     let files = cluster
         .pki
         .issue_for("service/flashdns", Duration::from_secs(600));
@@ -456,7 +465,7 @@ async fn certificates_renew(cluster: &Cluster, issuer: &str) {
     let before = std::fs::read_to_string(&files.cert).unwrap();
     certs::renew(&identity, issuer).await.unwrap();
     assert_ne!(std::fs::read_to_string(&files.cert).unwrap(), before);
-    // The new pair belongs together, says the same identity, and opens connections.
+    // The new certificate matches the new key, has the same identity, and is accepted by the server.
     let renewed = Identity::load(&files).unwrap();
     assert_eq!(renewed.own().path, "service/flashdns");
     assert!(
@@ -476,7 +485,7 @@ async fn certificates_renew(cluster: &Cluster, issuer: &str) {
         !names.iter().any(|name| name.to_string_lossy().ends_with(".next")),
         "{names:?}"
     );
-    // Without a certificate there is none.
+    // A client without a certificate is not authenticated.
     let anonymous = AegisClient::new(issuer, &cluster.ca())
         .unwrap()
         .whoami()
@@ -494,7 +503,7 @@ async fn certificates_renew(cluster: &Cluster, issuer: &str) {
     );
 }
 
-/// The store is gone: changes are refused first, with an answer of its own.
+/// When Chainfire is down, the authorizer denies writes with `Denied::Stale` but still allows reads.
 async fn staleness_is_told(mut cluster: Cluster, authorizer: &Authorizer) {
     let root = hearth_service::tls::PeerIdentity {
         trust_domain: DOMAIN.to_owned(),
@@ -505,17 +514,23 @@ async fn staleness_is_told(mut cluster: Cluster, authorizer: &Authorizer) {
     eventually("a fresh snapshot", async || ask("vmc.image.import").ok()).await;
     cluster.store.kill();
     let begun = Instant::now();
-    eventually("stale", async || ask("vmc.image.import").err()).await;
+    eventually("the snapshot to become stale", async || {
+        ask("vmc.image.import").err()
+    })
+    .await;
     println!("changes were refused after {:?}", begun.elapsed());
     assert_eq!(ask("vmc.image.import"), Err(Denied::Stale));
-    assert_eq!(ask("vmc.node.list"), Ok(()), "reads go on");
+    assert_eq!(ask("vmc.node.list"), Ok(()), "reads must still be allowed");
     assert_eq!(
         authorizer.at_least(i64::MAX, Duration::from_millis(100)).await,
         Err(Denied::Stale)
     );
-    // It comes back on the same data: fresh again without a restart of anything.
+    // Chainfire restarts with the same data, and the authorizer recovers without being restarted.
     cluster.store.start();
-    eventually("fresh again", async || ask("vmc.image.import").ok()).await;
+    eventually("the snapshot to be fresh again", async || {
+        ask("vmc.image.import").ok()
+    })
+    .await;
 }
 
 async fn session(client: &AegisClient, username: &str) -> iam_client::wire::TokenResponse {
@@ -527,7 +542,8 @@ async fn session(client: &AegisClient, username: &str) -> iam_client::wire::Toke
     client.sign_in(&request).await.unwrap()
 }
 
-/// On either replica, and for nobody whose token could not have made the secret.
+/// A request with an idempotency key runs once across both replicas. Its response contains a secret, so it is
+/// not replayed for a token that could not have created that secret.
 async fn a_keyed_request_runs_once(cluster: &Cluster, [one, two]: [SocketAddr; 2], admin: &str) {
     let keyed = |urls: String| {
         AegisClient::new(&urls, &cluster.ca())
@@ -547,7 +563,7 @@ async fn a_keyed_request_runs_once(cluster: &Cluster, [one, two]: [SocketAddr; 2
     };
     assert!(
         first.check(&check).await.unwrap().allowed,
-        "this does not use the key up"
+        "a permission check must not consume the idempotency key"
     );
     let new = iam_client::wire::NewApiKey {
         name: "once".parse().unwrap(),
@@ -604,7 +620,7 @@ async fn a_stale_update_is_refused(cluster: &Cluster, [one, two]: [SocketAddr; 2
     }
 }
 
-/// A server that is still configured with the old issuer learns the new one from the store.
+/// An authorizer that is still configured with the old issuer learns the new one from Chainfire.
 async fn a_renamed_node_is_accepted(cluster: &Cluster, admin: &str, authorizer: &Authorizer, tasks: &Tasks) {
     const NAME: &str = "https://cloud.test:8440";
     let three = free_port();
@@ -616,7 +632,7 @@ async fn a_renamed_node_is_accepted(cluster: &Cluster, admin: &str, authorizer: 
     let issuers = renamed.with_token(&token).issuers().await.unwrap();
     let current: Vec<_> = issuers.iter().map(|one| (one.url == NAME, one.current)).collect();
     assert_eq!(current, [(false, false), (true, true)]);
-    eventually("the new issuer at the other server", async || {
+    eventually("the new issuer at the authorizer", async || {
         authorizer.authenticate(&token, SystemTime::now()).ok()
     })
     .await;

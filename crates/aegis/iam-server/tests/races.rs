@@ -1,7 +1,8 @@
-//! What works once, tried 64 times at the same moment at three servers, while the store's leader is killed.
+//! Races single-use operations (bootstrap, token refresh, code redemption): 64 identical requests go to three
+//! servers at once while the Chainfire leader is killed.
 //!
-//! The store is three members of Chainfire, each a process of its own (this program again). `./test --full` repeats the
-//! races, with the kill at another moment each time.
+//! Chainfire has three members, each a separate process that re-executes this test binary. `./test --full`
+//! repeats the races and kills the leader at a different moment each time.
 
 use std::time::{Duration, Instant};
 
@@ -20,8 +21,8 @@ use tower::ServiceExt as _;
 
 const TRIES: usize = 64;
 
-/// Sends the same request 64 times, spread over the servers, and kills the store's leader `after` that. Returns the
-/// successful responses.
+/// Sends the same request 64 times, spread over the servers, and kills the Chainfire leader after the given
+/// delay. `request` is the path, content type and body. Returns the bodies of the successful responses.
 async fn race(
     cluster: &mut Cluster,
     client: &Client,
@@ -98,7 +99,7 @@ async fn one_successor_works(servers: &[Server], raced: &str, responses: &[Value
     }
 }
 
-/// The answer, once the store has a leader again.
+/// Posts `body` to the token endpoint, retrying on 503 until Chainfire has a leader again.
 async fn settled(server: &Server, body: &str) -> common::Answer {
     wait::until_async("the store has a leader", PATIENCE, async || {
         let answer = server.form("/oauth2/token", body).await;
@@ -107,7 +108,8 @@ async fn settled(server: &Server, body: &str) -> common::Answer {
     .await
 }
 
-/// What was won once is not won again. When nobody got an answer, it may not have been won at all.
+/// Asserts that a redeemed code cannot be redeemed again. If no request in the race got a successful
+/// response, the code may still be unused.
 async fn no_second(server: &Server, body: &str, was_won: bool) {
     let status = settled(server, body).await.status.as_u16();
     assert!(status == 400 || status == 200 && !was_won, "{status}");
@@ -116,7 +118,8 @@ async fn no_second(server: &Server, body: &str, was_won: bool) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn what_works_once_does_so_while_the_leader_dies() {
     const FORM: &str = "application/x-www-form-urlencoded";
-    // Shown when the test fails: answers do not say what went wrong in the store.
+    // Log errors for a failing test's output, because responses do not include the underlying Chainfire
+    // error.
     let _ = tracing_subscriber::fmt()
         .with_max_level(tracing::Level::ERROR)
         .with_test_writer()
@@ -136,7 +139,7 @@ async fn what_works_once_does_so_while_the_leader_dies() {
 
     let boot = json!({"token": TOKEN, "username": "root", "password": PASSWORD}).to_string();
     let request = ("/v1/bootstrap", "application/json", boot.clone());
-    // Hashing the password comes first, and takes longest.
+    // The delay is long because bootstrap first hashes the password, which takes most of its time.
     let winners = race(
         &mut cluster,
         &client,
@@ -146,7 +149,8 @@ async fn what_works_once_does_so_while_the_leader_dies() {
     )
     .await;
     at_most_one(winners);
-    // When the answer of the one that won was lost, it is done all the same; when nobody won, somebody can now.
+    // A bootstrap may have committed although its response was lost. If none committed, a retry succeeds now.
+    // Either way there is exactly one user.
     let users = wait::until_async("there is an administrator", PATIENCE, async || {
         servers[0]
             .post("/v1/bootstrap", None, &serde_json::from_str(&boot).unwrap())
@@ -200,6 +204,6 @@ async fn what_works_once_does_so_while_the_leader_dies() {
             assert_eq!(servers[2].get("/oauth2/userinfo", access).await.status, 401);
         }
     }
-    println!("{won} of {} races had a winner who got the answer", 2 * rounds);
+    println!("{won} of {} races had a successful response", 2 * rounds);
     tasks.stop("the test is over");
 }

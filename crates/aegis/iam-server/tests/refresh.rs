@@ -5,7 +5,7 @@ use serde_json::json;
 use crate::common::program::edit_records;
 use crate::common::{Server, bootstrapped};
 
-/// The successor, or `None` if the session has ended.
+/// Redeems a refresh token. Returns its successor, or `None` if the session has ended.
 async fn refresh(server: &Server, token: &str) -> Option<String> {
     let form = format!("grant_type=refresh_token&refresh_token={token}");
     let answer = server.form("/oauth2/token", &form).await;
@@ -16,7 +16,7 @@ async fn refresh(server: &Server, token: &str) -> Option<String> {
     None
 }
 
-/// Moves every rotation into the past.
+/// Simulates the passing of `seconds` by moving the deadlines of every stored rotation back.
 async fn pass(server: &Server, seconds: i64) {
     edit_records(server, "sessions/", |session| {
         if let Some(rotation) = session.get_mut("rotation") {
@@ -28,7 +28,7 @@ async fn pass(server: &Server, seconds: i64) {
     .await;
 }
 
-/// A session's first token and its successor.
+/// Starts a session and refreshes it once. Returns the server, the first refresh token and its successor.
 async fn rotated() -> (Server, String, String) {
     let (server, _) = bootstrapped().await;
     let first = server.tokens("root").await.str("/refresh_token");

@@ -1,4 +1,4 @@
-//! Roles, custom claims, audiences and `client_credentials`.
+//! Access tokens for third-party APIs: roles, custom claims, audiences and the `client_credentials` grant.
 
 use jsonwebtoken::{Algorithm, DecodingKey, Validation};
 use serde_json::{Value, json};
@@ -107,7 +107,8 @@ async fn no_setting_makes_a_token_of_the_cluster() {
         .await;
         assert_eq!(refused.status, 400, "{settings}");
     }
-    // The cluster's own key, and its audience by way of a role claim.
+    // Imitate a cluster token as closely as the settings allow: sign with the cluster's own key, and get its
+    // audience through a role claim.
     let settings = json!({"id_token_algorithm": "ES256", "audiences": [URL], "client_credentials": true,
         "claims": [{"name": "resource_access.hearth", "source": "json:1"}]});
     app.configure(&server, &root, settings).await;

@@ -1,4 +1,5 @@
-//! No path gives a caller more than its giver holds; every change leaves one record; no secret is stored.
+//! Authorization invariants: no caller can grant more than it holds, every change writes one audit record,
+//! and no secret is stored in plain text.
 
 use std::collections::BTreeSet;
 
@@ -60,7 +61,8 @@ async fn nobody_grants_what_they_do_not_hold() {
     );
 }
 
-/// Whoever has a secret of a service account is that account, so making one is granting all that it holds.
+/// A service account's secret lets its holder act as that account, so creating one is equivalent to granting
+/// all of the account's permissions.
 #[tokio::test]
 async fn a_secret_of_a_stronger_account_is_refused() {
     let (server, root) = bootstrapped().await;
@@ -102,7 +104,7 @@ async fn a_secret_of_a_stronger_account_is_refused() {
         .await;
     assert_eq!(gone.status, StatusCode::NO_CONTENT);
     assert_eq!(secret().await, StatusCode::CREATED);
-    // The same through a group.
+    // Permissions that the account has through a group count too.
     let members = json!({"members": ["service-account/alpha/robot"]}).to_string();
     let group = server
         .send(
@@ -150,7 +152,11 @@ async fn groups_give_what_is_bound_to_them_and_take_it_back() {
     };
     assert_eq!(check().await, Some(true));
     assert_eq!(put("inner", &[]).await.status, StatusCode::OK);
-    assert_eq!(check().await, None, "she may not even see the project any more");
+    assert_eq!(
+        check().await,
+        None,
+        "the project must no longer be visible to ada"
+    );
     let groups = server.get("/v1/groups", &root).await.json();
     assert_eq!(groups["items"][1]["members"], json!(["group/inner"]));
 }
@@ -219,7 +225,7 @@ async fn the_last_administrator_stays() {
     assert_eq!(server.get("/v1/users", &root).await.status, StatusCode::FORBIDDEN);
 }
 
-/// Two administrators at once cannot combine two allowed changes into one that leaves nobody.
+/// Each deletion is allowed by itself, but together they would leave no administrator.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn two_administrators_cannot_remove_each_other_at_the_same_time() {
     for _ in 0..10 {
@@ -279,7 +285,7 @@ async fn every_change_has_one_record_and_pages_give_all() {
             String::new(),
         )
         .await;
-    // What is refused changes nothing and leaves nothing.
+    // A refused request (here, a duplicate user) changes nothing and writes no audit record.
     server
         .post(
             "/v1/users",
@@ -298,7 +304,7 @@ async fn every_change_has_one_record_and_pages_give_all() {
             .await
             .json();
         for item in answer["items"].as_array().unwrap() {
-            assert!(seen.insert(item["id"].as_u64().unwrap()), "twice: {item}");
+            assert!(seen.insert(item["id"].as_u64().unwrap()), "listed twice: {item}");
         }
         match answer["next_page"].as_str() {
             Some(next) => page = format!("&page={next}"),
@@ -364,7 +370,7 @@ async fn no_secret_is_in_the_store() {
             );
         }
     }
-    // Nothing of what only Aegis may read lies where every service may.
+    // Every service can read the public prefix, so it must not contain hashes of secrets.
     for one in dump.iter().filter(|one| one.key.starts_with("/aegis/v1/public/")) {
         let text = String::from_utf8_lossy(&one.value);
         assert!(
@@ -378,7 +384,7 @@ async fn no_secret_is_in_the_store() {
 #[tokio::test]
 async fn a_certificate_is_renewed_for_exactly_who_asks() {
     let (server, root) = bootstrapped().await;
-    // The request asks for somebody else's name: it is not heard.
+    // The signing request names another identity, which the server must ignore.
     let (_, csr) = signing_request("service/aegis").unwrap();
     let body = json!({"csr": csr}).to_string();
     let ask = async |who: &As| {
@@ -399,12 +405,12 @@ async fn a_certificate_is_renewed_for_exactly_who_asks() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("leaf.pem");
         std::fs::write(&path, &pem).unwrap();
-        let shown = std::process::Command::new("openssl")
+        let output = std::process::Command::new("openssl")
             .args(["x509", "-noout", "-text", "-in"])
             .arg(&path)
             .output()
             .unwrap();
-        String::from_utf8(shown.stdout).unwrap()
+        String::from_utf8(output.stdout).unwrap()
     };
     let proxy = renewed("service/api").await;
     let shown = renewed("node/node01").await;

@@ -1,4 +1,5 @@
-//! The key that signs tokens is replaced while people work; so is the certificate authority; and an old backup brings none back.
+//! Rotation of the token signing key under load, rotation of the certificate authority, and restores from an
+//! old backup, which must not revive revoked credentials.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -26,7 +27,7 @@ async fn rotate(server: &Server, token: &str, at_once: bool) -> u16 {
     answer.status.as_u16()
 }
 
-/// Lets the next key's time have come so many milliseconds ago.
+/// Moves the next signing key's activation time to `ago_ms` milliseconds ago, then runs key maintenance.
 async fn later(server: &Server, ago_ms: u128) {
     let store = memory(server);
     let stored = store.get("/aegis/v1/secret/root").await.unwrap().unwrap();
@@ -51,7 +52,7 @@ async fn published(server: &Server) -> usize {
 async fn no_valid_token_is_refused_and_no_retired_key_accepted() {
     let (server, root) = bootstrapped().await;
     let server = Arc::new(server);
-    // Somebody works all the time, and renews the sign-in.
+    // A background client keeps sending requests and refreshing its session.
     let works = Arc::clone(&server);
     let over = Arc::new(AtomicBool::new(false));
     let stop = Arc::clone(&over);
@@ -74,17 +75,25 @@ async fn no_valid_token_is_refused_and_no_retired_key_accepted() {
     });
     let old = key_of(&root);
     assert_eq!(rotate(&server, &root, false).await, 204);
-    assert_eq!(rotate(&server, &root, false).await, 412, "one after the other");
+    assert_eq!(
+        rotate(&server, &root, false).await,
+        412,
+        "only one rotation may run at a time"
+    );
     assert_eq!(published(&server).await, 2);
     let before = server.sign_in("root").await;
-    assert_eq!(key_of(&before), old, "others may not know the next one yet");
+    assert_eq!(
+        key_of(&before),
+        old,
+        "the next key must not sign before verifiers know it"
+    );
     later(&server, 1).await;
     let after = server.sign_in("root").await;
     assert_ne!(key_of(&after), old);
     for token in [&root, &before, &after] {
         assert_eq!(server.get("/v1/whoami", token).await.status, 200);
     }
-    // Whoever works has had more than one new token since.
+    // Give the background client time to refresh several times with the new key.
     tokio::time::sleep(std::time::Duration::from_millis(200)).await;
     over.store(true, Ordering::Relaxed);
     println!(
@@ -97,7 +106,7 @@ async fn no_valid_token_is_refused_and_no_retired_key_accepted() {
         assert_eq!(server.get("/v1/whoami", token).await.status, status);
     }
 
-    // This one was stolen.
+    // An immediate rotation, as for a stolen key, invalidates access tokens but keeps sessions.
     let refresh = server.tokens("root").await.str("/refresh_token");
     assert_eq!(rotate(&server, &after, true).await, 204);
     assert_eq!(server.get("/v1/whoami", &after).await.status, 401);
@@ -109,7 +118,7 @@ async fn no_valid_token_is_refused_and_no_retired_key_accepted() {
     assert_eq!(published(&server).await, 1);
 }
 
-/// Another server has replaced the key at once, and this one has not read the new one yet.
+/// Simulates a server that has not yet read the new key after another server did an immediate rotation.
 #[tokio::test]
 async fn a_refresh_token_that_brought_nothing_stays_good() {
     let (server, _) = bootstrapped().await;
@@ -176,7 +185,8 @@ async fn a_step_with_the_authority_waits_for_every_process() {
     );
 }
 
-/// Makes the store what it was, as a cluster with another id.
+/// Replaces the store's contents with `backup` and records a different cluster ID, so that Aegis detects a
+/// restore.
 async fn restore(server: &Server, backup: &[Stored]) {
     let store = memory(server);
     let all = store.list("/aegis/").await.unwrap();
@@ -245,10 +255,11 @@ async fn a_restored_backup_revives_nothing() {
 
         let works = async |token: &str| server.get("/v1/users", token).await.status == 200;
         assert!(!works(&revoked.str("/secret")).await, "the revoked key works");
-        assert!(!works(&root).await, "the retired signing key counts");
+        assert!(!works(&root).await, "the retired signing key is accepted");
         assert_eq!(server.token_for_credentials(&refresh).await.status, 400);
         assert_eq!(works(&kept.str("/secret")).await, has_witness);
-        // Without a witness nobody knows better than the backup who has which role.
+        // Without a revocation snapshot, the backup is the only record of role bindings, so the deleted
+        // binding returns.
         assert_eq!(works(&server.sign_in("ada").await).await, !has_witness);
     }
 }

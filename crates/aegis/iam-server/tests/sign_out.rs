@@ -1,4 +1,4 @@
-//! How a browser session goes on and ends: re-authentication, step-up, logout, back-channel logout and revocation.
+//! Browser session lifecycle: re-authentication, step-up, logout, back-channel logout and revocation.
 
 use std::sync::{Arc, Mutex};
 
@@ -24,7 +24,7 @@ async fn is_live(server: &Server, tokens: &Answer) -> bool {
         == 200
 }
 
-/// Gives `root` an authenticator app, and returns a code that it has not used.
+/// Enrols a TOTP factor for `root` and returns an unused code.
 async fn fresh_code(server: &Server, root: &str) -> String {
     let key = factor_key(server.get("/v1/whoami", root).await.str("/id").parse().unwrap());
     let factor = FactorRecord {
@@ -55,25 +55,31 @@ async fn signing_in_again_keeps_the_other_applications_signed_in() {
         .await;
         let mut before = browser.clone();
         let begun = now_s();
-        let again = chat
+        let tokens = chat
             .redeem(&server, &chat.code(&server, &mut browser, &changes).await)
             .await;
-        let again = claims(&again.str("/id_token"));
-        assert!(again["auth_time"].as_u64().unwrap() >= begun);
-        assert_eq!(again["sid"], claims(&first.str("/id_token"))["sid"]);
+        let id_claims = claims(&tokens.str("/id_token"));
+        assert!(id_claims["auth_time"].as_u64().unwrap() >= begun);
+        assert_eq!(id_claims["sid"], claims(&first.str("/id_token"))["sid"]);
         assert!(is_live(&server, &first).await);
         assert!(
             field(&before.get(&server, "/device").await.text, "then").is_some(),
-            "the old cookie is void"
+            "the old cookie must no longer be valid"
         );
     }
     let page = browser
         .get(&server, &chat.request(&[("max_age", Some("0"))]))
         .await;
-    assert!(field(&page.text, "then").is_some(), "also within the same second");
+    assert!(
+        field(&page.text, "then").is_some(),
+        "max_age=0 must prompt even within the same second"
+    );
 
     browser.sign_in(&server, &page, "ada").await;
-    assert!(!is_live(&server, &first).await, "another user ends the session");
+    assert!(
+        !is_live(&server, &first).await,
+        "signing in as another user must end the session"
+    );
     wiki.code(&server, &mut browser, &[]).await;
     let hint = first.str("/id_token");
     let silent = wiki.request(&[("prompt", Some("none")), ("id_token_hint", Some(&hint))]);
@@ -107,7 +113,7 @@ async fn a_client_that_requires_mfa_gets_no_code_without_it() {
     let code = fresh_code(&server, &root).await;
     let page = browser.get(&server, &vault.request(&[])).await;
     let then = field(&browser.sign_in(&server, &page, "root").await.text, "then").unwrap();
-    // Between the two factors, the session is still what it was.
+    // Until the second factor is entered, the session keeps its single-factor level.
     wiki.code(&server, &mut browser, &[("prompt", Some("none"))])
         .await;
     let to = onward(
@@ -233,7 +239,7 @@ async fn revocation_reports_what_stays_valid() {
             "{token}"
         );
     }
-    // A token that was just replaced is still usable, so revoking it must count.
+    // A refresh token that was just rotated is still usable, so revoking it must end the session.
     let next = wiki.refresh(&server, &tokens.str("/refresh_token")).await;
     edit_records(&server, "chains/", |chain| {
         chain["rotation"]["until_ms"] = json!(u64::MAX)
@@ -309,7 +315,10 @@ async fn clients_are_told_whatever_ends_a_sign_in() {
     let as_hint = Browser::default()
         .get(&server, &format!("/oauth2/logout?id_token_hint={token}"))
         .await;
-    assert_eq!(as_hint.status, 400, "a logout token is no ID token");
+    assert_eq!(
+        as_hint.status, 400,
+        "a logout token must not be accepted as an ID token"
+    );
 
     sign_in().await;
     let sessions = server.get("/v1/users/ada/sessions", &root).await.json();

@@ -1,4 +1,4 @@
-//! What a VM is busy with, as far as its record tells.
+//! The unfinished activities of a VM, as derived from its record.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use plasmavmc_client::snapshots::VmSnapshotState;
@@ -9,26 +9,26 @@ use uuid::Uuid;
 
 use crate::records::VmRecord;
 
-/// Keeps a VM from being started until it has its disks.
+/// Prevents a VM from starting until a job has filled its disks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hold {
-    /// The job that releases it.
+    /// The ID of the job that releases the hold.
     pub id: Uuid,
-    /// Completes "the VM is ...".
+    /// Text for error messages; completes the sentence "the VM is ...".
     pub reason: String,
     /// A stop was requested during the hold, so the job must not start the VM.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keep_stopped: bool,
 }
 
-/// An unfinished activity.
+/// An unfinished activity that may block other requests.
 #[derive(Clone, Debug)]
 pub struct Busy {
     pub activity: Activity,
-    /// It is a request that has not begun.
+    /// Whether this is a queued request that has not started yet.
     pub is_queued: bool,
     pub operation: Option<Uuid>,
-    /// Such as "VM `web` is migrating".
+    /// A description for users, such as "VM `web` is migrating".
     pub message: String,
 }
 
@@ -42,6 +42,7 @@ impl Busy {
         }
     }
 
+    /// Returns the error for a request that this activity blocks.
     pub fn error(&self, kind: ErrorKind) -> ApiError {
         let next = match self.activity {
             Activity::Delete | Activity::DeleteVolume => "create a new one after the deletion has finished",
@@ -95,7 +96,7 @@ impl VmRecord {
         all
     }
 
-    /// Keeps the job that holds the VM from starting it.
+    /// Tells the job that holds the VM not to start it afterwards.
     pub const fn cancel_pending_start(&mut self) {
         if let Some(hold) = &mut self.hold {
             hold.keep_stopped = true;
@@ -106,7 +107,7 @@ impl VmRecord {
         self.hold.as_ref().is_some_and(|hold| hold.keep_stopped)
     }
 
-    /// Refuses to read disks that do not have the VM's data yet.
+    /// Fails while the VM is on hold, because its disks do not contain its data yet.
     pub fn check_has_data(&self) -> Result<(), ApiError> {
         let hold = self
             .activities()

@@ -18,11 +18,12 @@ use crate::{Store, StoreError, Stored};
 pub const ALL: &str = "/plasmavmc/v1/backups/";
 pub const TARGETS: &str = "/plasmavmc/v1/backups/targets/";
 pub const SCHEDULES: &str = "/plasmavmc/v1/backups/schedules/";
-/// Schedules of snapshots and databases, where older servers do not run them as backups of VMs.
+/// Snapshot and database schedules. They have their own prefix so that older servers do not run them as VM
+/// backups.
 pub const OTHER_SCHEDULES: &str = "/plasmavmc/v1/backups/otherschedules/";
-/// Empty keys `TARGET/NAMESPACE`: that namespace may hold garbage.
+/// Holds an empty key `TARGET/NAMESPACE` for each namespace that may need garbage collection.
 pub const GARBAGE: &str = "/plasmavmc/v1/backups/garbage/";
-/// Checks of a shared directory that are in progress.
+/// Shared-directory checks that are in progress.
 pub const PROBES: &str = "/plasmavmc/v1/backupprobes/";
 
 pub fn target_key(target: &Name) -> String {
@@ -37,19 +38,20 @@ pub fn garbage_key(target: &Name, namespace: &str) -> String {
     format!("{GARBAGE}{target}/{namespace}")
 }
 
+/// A backup target: the location of a repository and the secrets that open it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TargetRecord {
     pub version: u32,
     pub name: Name,
-    /// The id of the repository that was there when the target was added.
+    /// The ID of the repository that was at `location` when the target was added.
     pub repository: String,
     pub location: TargetLocation,
-    /// The passphrase and the S3 credentials, sealed.
+    /// The passphrase and the S3 credentials, encrypted with the seal key.
     pub secrets: String,
-    /// `None`: all projects.
+    /// The projects that may use the target; `None` means all.
     pub projects: Option<BTreeSet<ProjectId>>,
     pub created_at_ms: i64,
-    /// In bytes per second; 0: unlimited.
+    /// Rate limit in bytes per second; 0 means unlimited. The same applies to `download_limit`.
     #[serde(default)]
     pub upload_limit: u64,
     #[serde(default)]
@@ -80,51 +82,55 @@ pub struct CollectionRecord {
     pub error: Option<String>,
 }
 
+/// A schedule that takes backups or snapshots in one project.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScheduleRecord {
     pub version: u32,
     pub project_id: ProjectId,
     pub name: Name,
-    /// `None`: it takes snapshots.
+    /// The backup target, or `None` if the schedule takes snapshots.
     pub target: Option<Name>,
     pub cron: String,
     pub selection: Selection,
     pub retention: Retention,
     pub verify: bool,
     pub enabled: bool,
-    /// Every run up to this time was started or skipped.
+    /// Every run that was due up to this time has been started or skipped.
     pub handled_at_ms: i64,
     pub run: Option<ScheduleRun>,
     pub created_at_ms: i64,
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub excluded_volumes: BTreeSet<Name>,
-    /// The cluster's `restored_at_ms` when the retention was last set.
+    /// The cluster's `restored_at_ms` when the retention was last set. While the two differ, backups from
+    /// before the restore are not pruned.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub confirmed_restore_ms: Option<i64>,
 }
 
+/// What a schedule backs up.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Selection {
     All,
     Labels(Labels),
-    /// With the names that they had when they were selected.
+    /// Each VM's ID, and its name at the time it was selected.
     Vms(Vec<(VmId, Name)>),
     Databases(BTreeSet<String>),
 }
 
-/// A run backs up one VM at a time, in the order of their ids.
+/// The progress of one run of a schedule. A run backs up one VM at a time, in order of ID.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScheduleRun {
     pub started_at_ms: i64,
     pub finished: bool,
+    /// The number of earlier runs that were due but skipped.
     pub missed: u32,
     /// The last VM whose backup was started.
     pub cursor: Option<VmId>,
-    /// Likewise, the last database.
+    /// The last database whose backup was started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub database_cursor: Option<String>,
-    /// The job of that backup or snapshot, until it ends.
+    /// The job of the current backup or snapshot, until it ends.
     pub job: Option<Uuid>,
     pub succeeded: u32,
     pub failed: u32,
@@ -150,7 +156,7 @@ impl ScheduleRecord {
         format!("{prefix}{}/{}", self.project_id, self.name)
     }
 
-    /// Who its operations name as their requester.
+    /// Returns the requester name that is recorded in this schedule's operations.
     pub fn actor(&self) -> String {
         format!("schedule/{}", self.name)
     }
@@ -171,7 +177,8 @@ pub struct BackupTask {
     pub database: Option<SavedDatabase>,
 }
 
-/// A database that is created again under its name has another keyspace.
+/// Identifies the database of a backup. The keyspace distinguishes it from a later database with the same
+/// name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SavedDatabase {
     pub name: String,
@@ -180,7 +187,8 @@ pub struct SavedDatabase {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreTask {
-    /// What the VM takes over, with the volumes under their new names. `None`: it has its own.
+    /// The guest identity that the VM inherits, with volumes under their new names. With `None` the VM uses
+    /// its own identity.
     pub identity: Option<Box<crate::identity::Identity>>,
     pub purpose: Purpose,
     /// Whether the VM is started after a successful restore.
@@ -200,32 +208,33 @@ pub enum Purpose {
     BootTest { timeout_s: u32 },
 }
 
-/// How far the VM's disks have been replaced.
+/// How far a restore has got in replacing the VM's disks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Stage {
-    /// Not at all.
+    /// No disk has been replaced.
     Importing,
-    /// Either all of them or none.
+    /// Either all disks have been replaced or none.
     Committing,
+    /// All disks have been replaced.
     Committed,
 }
 
-/// Where a volume of a backup is restored to.
+/// The destination of one volume of a backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoredVolume {
-    /// Its file in the backup.
+    /// The volume's file name in the backup.
     pub file: String,
     pub id: VolumeId,
     pub name: Name,
     pub class: StorageClass,
     pub size_bytes: u64,
-    /// The job creates it, and deletes it again if the restore fails.
+    /// Whether the job creates the volume. If so, it deletes the volume again when the restore fails.
     pub new: bool,
     /// The named storage pool of a local volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pool: Option<String>,
-    /// It is deleted with its VM.
+    /// Whether the volume is deleted together with its VM.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub own: bool,
 }
@@ -241,7 +250,7 @@ impl Store {
         self.list_all(TARGETS).await
     }
 
-    /// The schedules of one project, or of all.
+    /// Returns the schedules of `project`, or of all projects for `None`, sorted by project and name.
     pub async fn backup_schedules(
         &self,
         project: Option<ProjectId>,
@@ -263,7 +272,8 @@ impl Store {
         }
     }
 
-    /// The backups, verifications and restores of VMs and databases that have not ended, of one project or of all.
+    /// Returns the unfinished backup, verification and restore jobs of `project`, or of all projects for
+    /// `None`.
     pub async fn backup_jobs(&self, project: Option<ProjectId>) -> Result<Vec<JobRecord>, StoreError> {
         let all = self.jobs(project).await?.all.into_iter().map(|job| job.value);
         Ok(all
@@ -271,7 +281,6 @@ impl Store {
             .collect())
     }
 
-    /// Requests garbage collection of a namespace.
     pub async fn note_garbage(&self, target: &Name, namespace: &str) -> Result<(), StoreError> {
         let txn = Txn::new().then([Op::put(garbage_key(target, namespace), "")]);
         self.txn("requesting garbage collection", txn).await.map(drop)

@@ -1,6 +1,8 @@
-//! Bridged networks in the store. All are one record, which a transaction that adds a port guards.
+//! Records of bridged networks. All networks are stored in one record, and a transaction that adds a port is
+//! guarded on that record's revision.
 //!
-//! A bridged network has a number like a private one. Every port on it claims a MAC address, so those claims list its ports.
+//! Like a private network, a bridged network has a number. Every port on it claims a MAC address under that
+//! number, so the MAC claims also serve as the list of its ports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -20,7 +22,7 @@ use crate::{Store, StoreError, Stored, decode, encode, keys, unchanged, update, 
 /// The prefix of [`BRIDGES`] and of the overlay's settings.
 pub const HOST_NETWORKS: &str = "/plasmavmc/v1/hostnetworks/";
 pub const BRIDGES: &str = "/plasmavmc/v1/hostnetworks/bridges";
-/// The owner of a bridged network's number.
+/// Placeholder owner of a bridged network's number, which belongs to no project.
 pub const NO_PROJECT: ProjectId = ProjectId::from_uuid(Uuid::nil());
 
 /// The cluster's bridged networks.
@@ -32,43 +34,43 @@ pub struct BridgesRecord {
 
 impl Record for BridgesRecord {}
 
-/// One of them.
+/// One bridged network.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BridgeRecord {
     pub number: u16,
-    /// Rises with each update.
+    /// Incremented by each update.
     pub generation: u64,
     pub created_at_ms: i64,
     pub settings: BridgeSettings,
 }
 
-/// What an administrator sets.
+/// The settings that an administrator chooses for a bridged network.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BridgeSettings {
     pub interface: InterfaceName,
-    /// The interface is an uplink, not a bridge.
+    /// Whether `interface` is an uplink rather than a bridge.
     pub uplink: bool,
     pub node_interfaces: BTreeMap<Name, InterfaceName>,
     pub vlan: Option<u16>,
-    /// `None`: all.
+    /// The projects that may use the network; `None` means all.
     pub projects: Option<BTreeSet<ProjectId>>,
     pub ports: VmBridge,
     #[serde(default)]
     pub grants: Grants,
-    /// Those that may have unfiltered and trunk NICs.
+    /// The projects that may have unfiltered and trunk NICs.
     #[serde(default)]
     pub trusted_projects: BTreeSet<ProjectId>,
 }
 
-/// What a port's record has about its bridged network.
+/// The settings of a bridged network that are copied into each port's record.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VmBridge {
-    /// `None`: the LAN's DHCP server assigns them.
+    /// The addresses to assign to ports, or `None` if the LAN's DHCP server assigns them.
     pub addresses: Option<LanAddresses>,
     pub custom_macs: bool,
 }
 
-/// The feature of a node on which a bridged network is ready.
+/// Returns the node feature that says that the bridged network `network` is ready on a node.
 pub fn feature(network: &str) -> String {
     format!("bridge:{network}")
 }
@@ -79,7 +81,7 @@ impl BridgeRecord {
         projects.is_none_or(|projects| projects.contains(&project))
     }
 
-    /// The network as a port's record has it.
+    /// Returns the network in the form that a port's record stores.
     pub fn of_vm(&self, name: &Name) -> VmNetwork {
         let ports = &self.settings.ports;
         VmNetwork {
@@ -101,7 +103,7 @@ fn macs_of(number: u16) -> String {
     format!("{}{number}/", keys::MACS)
 }
 
-/// The guard that a network has no ports.
+/// Returns a guard that the network has no ports.
 pub fn has_no_ports(number: u16) -> Compare {
     Compare::create_revision(macs_of(number)).of_prefix().equal(0)
 }
@@ -117,15 +119,18 @@ impl Store {
         }))
     }
 
-    /// The claims of a bridged network's ports.
+    /// Returns the MAC claims of a bridged network, one for each port.
     pub async fn bridged_ports(&self, number: u16) -> Result<Vec<ClaimRecord>, StoreError> {
         let claims = self.client().list(macs_of(number)).await;
         let claims = claims.map_err(while_doing("reading a bridged network's ports"))?;
         claims.kvs.iter().map(|kv| Ok(decode(kv)?.value)).collect()
     }
 
-    /// Gives a port the address that the LAN's DHCP server has leased to it, with its claim and DNS record. False if the lease
-    /// must be reported again: the VM is not on `node`, it has just changed, or another VM still has the address.
+    /// Records the address that the LAN's DHCP server leased to a port, together with its address claim and
+    /// DNS record.
+    ///
+    /// Returns false if the lease must be reported again: the VM is not on `node`, it changed concurrently,
+    /// or another VM still has the address.
     pub async fn learn_address(
         &self,
         node: &Name,
@@ -179,5 +184,5 @@ impl Store {
     }
 }
 
-/// Most bridged networks of a cluster.
+/// Maximum number of bridged networks in a cluster.
 pub const MAX_NETWORKS: usize = 64;

@@ -1,7 +1,8 @@
-//! What has changed in a project: which VMs and which operations.
+//! A per-project change feed that lists the VMs and operations that each transaction changed.
 //!
-//! Every transaction that writes one of them overwrites the project's one record of changes; [`Store`] sees to it, so that no
-//! change can be forgotten. Whoever watches that key gets all of them in their order, from any revision that the store still has.
+//! Every transaction that writes a VM or an operation also overwrites the project's single change record.
+//! [`Store`] adds that write itself, so callers cannot forget it. A watch on that key receives all changes in
+//! order, starting at any revision that Chainfire has not compacted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
@@ -14,7 +15,7 @@ use uuid::Uuid;
 use crate::records::{Record, VERSION};
 use crate::{Store, StoreError, decode, encode, keys, while_doing};
 
-/// What one transaction has changed.
+/// The VMs and operations that one transaction changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangeRecord {
     version: u32,
@@ -24,7 +25,7 @@ pub struct ChangeRecord {
 
 impl Record for ChangeRecord {}
 
-/// Project and last part of a key below `prefix`.
+/// Parses a key of the form `{prefix}PROJECT/ID`.
 fn parts<T: FromStr>(key: &[u8], prefix: &str) -> Option<(ProjectId, T)> {
     let (project, id) = std::str::from_utf8(key)
         .ok()?
@@ -33,14 +34,16 @@ fn parts<T: FromStr>(key: &[u8], prefix: &str) -> Option<(ProjectId, T)> {
     Some((project.parse().ok()?, id.parse().ok()?))
 }
 
-/// The transaction with a record of what it changes; `vm`: it is news of this VM, too.
+/// Adds a change record to `txn` for each project whose VMs or operations it writes. `vm` is listed as
+/// changed even if `txn` does not write its record.
 pub(super) fn noted(txn: Txn, vm: Option<(ProjectId, VmId)>) -> Result<Txn, StoreError> {
     let mut changes: BTreeMap<ProjectId, ChangeRecord> = BTreeMap::new();
     for (key, stays) in txn.written() {
         if let Some((project, vm)) = parts(key, keys::VMS) {
             changes.entry(project).or_default().vms.insert(vm);
         } else if stays && let Some((project, operation)) = parts(key, keys::OPERATIONS) {
-            // One that goes was over long ago.
+            // Deletions of operations are not reported, because an operation is deleted only long after it
+            // has ended.
             changes.entry(project).or_default().operations.insert(operation);
         }
     }
@@ -54,21 +57,21 @@ pub(super) fn noted(txn: Txn, vm: Option<(ProjectId, VmId)>) -> Result<Txn, Stor
     Ok(txn.then(writes.collect::<Result<Vec<_>, _>>()?))
 }
 
-/// The changes of a project.
+/// A watch on a project's change feed.
 #[derive(Debug)]
 pub struct Changes(Watcher);
 
-/// What comes next.
+/// An item from a [`Changes`].
 #[derive(Debug)]
 pub enum Changed {
-    /// These, up to this revision.
+    /// The changes up to and including the given revision.
     These(i64, ChangeRecord),
-    /// The store has forgotten what came next.
+    /// Chainfire has compacted the next revisions, so changes were missed.
     Forgotten,
 }
 
 impl Store {
-    /// The revision that the store is at, and that of the project's last change.
+    /// Returns Chainfire's current revision and the revision of the project's last change.
     pub async fn revision(&self, project: ProjectId) -> Result<(i64, i64), StoreError> {
         let listing = self.client().list(keys::changes(project)).await;
         let listing = listing.map_err(while_doing("asking for the revision"))?;
@@ -76,7 +79,7 @@ impl Store {
         Ok((listing.revision, last))
     }
 
-    /// What has changed in a project after a revision, and what will.
+    /// Watches the project's changes, starting after revision `after`.
     pub fn changes(&self, project: ProjectId, after: i64) -> Changes {
         let options = WatchOptions::key(keys::changes(project)).from_revision(after + 1);
         Changes(self.client().watch_with(options))
@@ -84,7 +87,7 @@ impl Store {
 }
 
 impl Changes {
-    /// Waits for the next ones. What has come together is told together.
+    /// Waits for the next changes. Events that arrive together are merged into one item.
     pub async fn next(&mut self) -> Result<Changed, StoreError> {
         loop {
             match self.0.next().await.map_err(while_doing("watching a project"))? {

@@ -1,4 +1,7 @@
-//! Several operations can be open on a VM or volume. Its record names the last one, and that lists the others.
+//! Concurrent operations on one VM or volume.
+//!
+//! Several operations can be open at once. The VM's or volume's record refers to the latest one, which lists
+//! the others in its `concurrent` field.
 
 use hearth_types::ProjectId;
 use plasmavmc_core::admission::Activity;
@@ -10,11 +13,13 @@ use crate::requests::WriteSet;
 use crate::time::now_ms;
 use crate::{Store, StoreError, Stored};
 
-/// Operations that one transaction advances besides the last. The reconciler advances any further ones.
+/// Maximum number of earlier operations that one transaction advances together with the latest. The
+/// reconciler advances any further ones.
 const MAX_CONCURRENT: usize = 4;
 
 impl OperationRecord {
-    /// The activity of an open operation, unless the VM's or volume's record shows it.
+    /// Returns the activity of this open operation, or `None` if the activity is derived from the VM's or
+    /// volume's record instead.
     pub fn activity(&self) -> Option<Activity> {
         match (self.kind, self.shown_as.as_deref()) {
             (OperationKind::Start, Some("update")) => Some(Activity::Update),
@@ -29,7 +34,7 @@ impl OperationRecord {
         }
     }
 
-    /// Whether a power state is all that it asks for.
+    /// Whether the operation only changes the power state.
     pub(crate) fn is_power_change(&self) -> bool {
         matches!(
             self.activity(),
@@ -37,7 +42,7 @@ impl OperationRecord {
         )
     }
 
-    /// The error of an operation that this one supersedes.
+    /// Returns the error message for an operation that this one supersedes.
     pub fn superseding(&self) -> String {
         format!(
             "superseded by `{}` from {} (operation {})",
@@ -53,8 +58,10 @@ impl OperationRecord {
         }
     }
 
-    /// This operation once `next` has begun on `vm`. What takes effect anyway is never reported as failed: it ends when the
-    /// VM reaches the new power state.
+    /// Returns the state that this operation should have once `next` has begun on `vm`.
+    ///
+    /// An operation that takes effect regardless of `next` is never reported as failed. It adopts the goal of
+    /// `next`, and ends when the VM reaches the new power state.
     fn followed_by(&self, next: &Self, vm: &VmRecord) -> Self {
         let end = |error| self.clone().end(error, now_ms());
         let deletes = next.goal.desired == Desired::Deleted;
@@ -93,7 +100,8 @@ impl VmRecord {
 }
 
 impl Store {
-    /// The open operations of the VM or volume whose record names `last`, oldest first.
+    /// Returns the open operations of a VM or volume, oldest first. `last` is the operation that its record
+    /// refers to.
     #[hearth_service::boxed]
     pub async fn open_operations(
         &self,
@@ -113,7 +121,7 @@ impl Store {
         Ok(all)
     }
 
-    /// The writes that change each of those operations.
+    /// Returns the writes that apply `change` to each of the [`Self::open_operations`].
     pub(crate) async fn changing_operations(
         &self,
         project: ProjectId,
@@ -127,7 +135,8 @@ impl Store {
         Ok(write_set)
     }
 
-    /// The writes that end the operations of `vm` that `next` contradicts. `next` lists the others from now on.
+    /// Returns the writes that end the operations of `vm` that `next` supersedes. Those that stay open are
+    /// added to the `concurrent` list of `next`.
     pub async fn succeeding(
         &self,
         vm: &VmRecord,

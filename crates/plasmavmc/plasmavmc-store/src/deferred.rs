@@ -1,6 +1,6 @@
-//! Deferred deletions: markers of security groups and images that are deleted once nothing uses them.
+//! Deferred deletions: markers for security groups and images that are to be deleted once nothing uses them.
 //!
-//! An older server ignores the markers, so the resources stay.
+//! An older server ignores the markers, so it leaves the resources in place.
 
 use chainfire_client::Op;
 use hearth_types::{Name, ProjectId};
@@ -13,19 +13,20 @@ use crate::{Store, StoreError, Stored, encode, unchanged};
 pub const SECURITY_GROUPS: &str = "/plasmavmc/v1/deferred/securitygroups/";
 pub const IMAGES: &str = "/plasmavmc/v1/deferred/images/";
 
+/// Marks one resource for deletion.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Deferred {
     version: u32,
     /// `None` for a public image.
     pub project: Option<ProjectId>,
     pub name: Name,
-    /// Tells the resource from a later one of its name.
+    /// The resource's creation time, which distinguishes it from a later resource with the same name.
     pub created_at_ms: i64,
 }
 
 impl Record for Deferred {}
 
-/// The prefix of a project's markers below that of their `kind`.
+/// Returns the key prefix of a project's markers. `kind` is [`SECURITY_GROUPS`] or [`IMAGES`].
 pub fn prefix(kind: &str, project: Option<ProjectId>) -> String {
     project.map_or_else(|| format!("{kind}public/"), |project| format!("{kind}{project}/"))
 }
@@ -57,7 +58,8 @@ impl Store {
             .is_some_and(|found| found.value == *marker))
     }
 
-    /// Removes a marker whose resource is gone.
+    /// Removes a marker after its resource has been deleted. Does nothing if the marker has been rewritten
+    /// since it was read.
     pub async fn remove_deferred(&self, kind: &str, marker: &Stored<Deferred>) -> Result<(), StoreError> {
         let key = marker.value.key(kind);
         let change = WriteSet {

@@ -1,7 +1,8 @@
-//! Device mappings, and the claims of VMs on their devices.
+//! Passthrough device mappings, and the claims that VMs hold on their devices.
 //!
-//! A claim is a part of its VM's record and counts only on the VM's nodes, so nothing has to release it. Whoever adds one rewrites
-//! the record of the mappings, whose revision therefore guards all claims and the quota.
+//! A claim is stored in its VM's record and is only valid on the nodes that the VM is on, so it never needs
+//! an explicit release. Every transaction that adds a claim also rewrites the mappings record. That record's
+//! revision therefore guards all claims and the quota, and two VMs cannot claim the same device concurrently.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,10 +25,11 @@ struct MappingsRecord {
 
 impl Record for MappingsRecord {}
 
+/// A named set of devices; a VM requests one of them by the mapping's name.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Mapping {
     pub devices: Vec<Device>,
-    /// `None`: all projects.
+    /// The projects that may use the mapping; `None` means all.
     pub projects: Option<BTreeSet<ProjectId>>,
 }
 
@@ -43,12 +45,15 @@ impl Mapping {
 pub struct Device {
     pub node: Name,
     pub functions: Functions,
-    /// Of a USB device. A guest that gets the controller takes the device with it.
+    /// For a USB device, the address of its controller. Passing that controller through to a guest also takes
+    /// this device.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub controller: Option<String>,
 }
 
 impl Device {
+    /// Whether the two devices share a function or one is the other's controller, so that they cannot be
+    /// claimed separately.
     pub fn overlaps(&self, other: &Self) -> bool {
         let needs = |one: &Self, other: &Self| {
             one.functions
@@ -64,11 +69,12 @@ impl Device {
 pub struct DeviceClaim {
     pub mapping: String,
     pub device: Device,
-    /// The last generation that asked for it. The claim counts until the guest has restarted.
+    /// The last VM generation that requested the device, or `None` if it is still requested. A released claim
+    /// stays in force until the guest has restarted.
     pub released_after: Option<u64>,
 }
 
-/// The claims that a node's assignment shows.
+/// Reconstructs a VM's claims from the spec that is assigned to `node`.
 pub(crate) fn claims_of(spec: &VmSpec, node: &Name) -> Vec<DeviceClaim> {
     let claim = |held: &PassthroughDevice| DeviceClaim {
         mapping: held.name.clone(),
@@ -83,7 +89,7 @@ pub(crate) fn claims_of(spec: &VmSpec, node: &Name) -> Vec<DeviceClaim> {
 }
 
 impl VmRecord {
-    /// What its guest gets on `node`.
+    /// Returns the devices to pass through to the guest on `node`.
     pub fn devices_on(&self, node: &Name) -> Vec<PassthroughDevice> {
         let claims = self
             .device_claims
@@ -97,20 +103,23 @@ impl VmRecord {
     }
 }
 
-/// All mappings, devices and claims. The default serves VMs without devices.
+/// A snapshot of all mappings, host devices and claims. The empty default is sufficient for VMs without
+/// devices.
 #[derive(Debug, Default)]
 pub struct Inventory {
     pub mappings: BTreeMap<String, Mapping>,
     pub hosts: BTreeMap<Name, Vec<HostDevice>>,
-    /// The VMs that have or ask for devices, with the claims that count.
+    /// The VMs that hold or request devices, each with only the claims that are still in force.
     pub vms: Vec<VmRecord>,
+    /// The revision of the mappings record.
     revision: i64,
 }
 
 impl Store {
     #[hearth_service::boxed]
     pub async fn devices(&self) -> Result<Inventory, StoreError> {
-        // First, so that its revision is older than everything else that is read.
+        // Read the mappings first. A claim that is added during the later reads then changes their revision,
+        // which fails the guard in `Inventory::write_set`.
         let (mappings, revision) = self
             .get::<MappingsRecord>(MAPPINGS)
             .await?
@@ -145,7 +154,7 @@ impl Store {
         Ok(inventory)
     }
 
-    /// [`Self::devices`], if these names need it.
+    /// Returns [`Self::devices`], or an empty inventory without any reads if `names` is empty.
     pub async fn devices_for(&self, names: &[String]) -> Result<Inventory, StoreError> {
         if names.is_empty() {
             Ok(Inventory::default())
@@ -154,6 +163,8 @@ impl Store {
         }
     }
 
+    /// Whether a claim is still in force. A released claim stays in force until the node has reported a later
+    /// generation and the guest no longer runs with the device.
     async fn is_held(&self, vm: &VmRecord, claim: &DeviceClaim) -> Result<bool, StoreError> {
         let Some(generation) = claim.released_after else {
             return Ok(true);
@@ -167,13 +178,14 @@ impl Store {
 }
 
 impl Inventory {
+    /// Returns the VM whose claim overlaps `device`, if any.
     pub fn holder(&self, device: &Device) -> Option<&VmRecord> {
         self.vms
             .iter()
             .find(|vm| vm.device_claims.iter().any(|claim| claim.device.overlaps(device)))
     }
 
-    /// Why its node could not pass it through now.
+    /// Checks that the device's node can currently pass it through. The error is the reason why it cannot.
     pub fn verify(&self, device: &Device) -> Result<(), String> {
         device::verify(
             self.hosts.get(&device.node).ok_or("its node is gone")?,
@@ -181,7 +193,7 @@ impl Inventory {
         )
     }
 
-    /// One device of `node` for each name; those in `own` first.
+    /// Chooses one device on `node` for each mapping name, preferring those that the VM has already claimed.
     fn choose(&self, names: &[String], node: &Name, own: &[DeviceClaim]) -> Result<Vec<DeviceClaim>, String> {
         let mut chosen: Vec<DeviceClaim> = Vec::new();
         for name in names {
@@ -212,7 +224,7 @@ impl Inventory {
         Ok(chosen)
     }
 
-    /// The nodes that lack free devices for these names, each with the reason.
+    /// Returns the nodes that lack free devices for these mapping names, each with the reason.
     pub fn excluded(&self, names: &[String]) -> BTreeMap<String, String> {
         self.hosts
             .keys()
@@ -220,11 +232,14 @@ impl Inventory {
             .collect()
     }
 
-    /// Gives the VM its devices on `node`, where it is or will go. Returns what must be written with it, or what the node lacks.
+    /// Claims the VM's requested devices on `node`, its current or future node. Returns the writes that must
+    /// be committed together with the VM's record, or a message that says what the node lacks.
     pub fn claim(&self, vm: &mut VmRecord, node: &Name) -> Result<WriteSet, String> {
         let known = self.vms.iter().find(|known| known.id == vm.id);
         let own = known.map(|known| known.device_claims.clone()).unwrap_or_default();
         vm.device_claims = self.choose(&vm.settings.devices, node, &own)?;
+        // Keep the claims that were not chosen again, because the guest may still be using those devices.
+        // Those on `node` are marked as released.
         for mut claim in own {
             if vm
                 .device_claims
@@ -243,7 +258,8 @@ impl Inventory {
         self.write_set().map_err(|error| error.to_string())
     }
 
-    /// Writes the mappings, unless they or the claims have changed since they were read.
+    /// Returns the write of the mappings record, guarded so that it fails if the mappings or any claim
+    /// changed since they were read.
     pub fn write_set(&self) -> Result<WriteSet, StoreError> {
         let record = MappingsRecord {
             version: VERSION,

@@ -1,4 +1,7 @@
-//! Which files of a VM have been created. Its node is told, and treats them as missing rather than new if it lacks them.
+//! Tracks which of a VM's disk files have been created.
+//!
+//! The list is sent to the VM's node. If a listed file is absent there, the node reports it as missing
+//! instead of creating a new one.
 
 use std::collections::BTreeSet;
 
@@ -18,24 +21,27 @@ use crate::storage::replication::{Promotion, Replication};
 use crate::vm::VmView;
 use crate::{Store, StoreError, Stored, encode, keys, retry, unchanged};
 
-/// Most files, and most messages, that are taken from a report.
+/// Maximum number of files, messages and volume IDs that are taken from one report.
 const MAX_REPORTED: usize = 16;
 
-/// What the control plane knows of a VM's directory on its node.
+/// The control plane's record of a VM's directory on its node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DiskState {
-    /// The root disk and firmware state files. `None` in a record that an older server wrote.
+    /// The root disk and firmware state files that have been created. `None` in a record that an older server
+    /// wrote.
     pub files: Option<BTreeSet<String>>,
-    /// While the VM is being deleted: the trash item that gets it. `None`: its data is destroyed.
+    /// While the VM is being deleted, the trash item that receives its data. With `None` the data is
+    /// destroyed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub trash_item: Option<Uuid>,
-    /// Its last restore from the trash.
+    /// The VM's last restore from the trash.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub restore: Option<Box<TrashSource>>,
+    /// The disk move that is in progress.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub moving: Option<Box<DiskMove>>,
-    /// The id of the last move that was committed.
+    /// The ID of the last committed disk move.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub moved: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -45,7 +51,7 @@ pub struct DiskState {
 }
 
 impl DiskState {
-    /// Of a VM that has no files yet.
+    /// Returns the state of a VM that has no files yet.
     pub fn new() -> Self {
         Self {
             files: Some(BTreeSet::new()),
@@ -62,13 +68,13 @@ impl DiskState {
     }
 }
 
-/// See `DiskReport` in the agent protocol.
+/// The stored form of the agent protocol's `DiskReport`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DisksSeen {
     files: BTreeSet<String>,
-    /// Messages for people.
+    /// Human-readable messages about missing disks.
     pub missing: Vec<String>,
-    /// What is missing. Empty if only the messages say it.
+    /// The missing disks. Empty if the report had only messages.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     missing_disks: Vec<Disk>,
 }
@@ -83,13 +89,13 @@ pub enum Disk {
 }
 
 impl DisksSeen {
-    /// Which disks of a VM with these `volumes` are missing.
+    /// Returns the missing disks of a VM that has these `volumes`.
     fn missing_of(&self, volumes: &[VolumeId]) -> Vec<Disk> {
         if !self.missing_disks.is_empty() {
             return self.missing_disks.clone();
         }
-        // Agents up to release 42771329 send only messages, and its servers store only those. Each message about a
-        // volume contains the volume's ID.
+        // Agents up to release 42771329 send only messages, and servers of that release store only those.
+        // Each message about a volume contains the volume's ID.
         let classify = |message: &String| {
             let named = volumes.iter().find(|id| message.contains(&id.to_string()));
             named.map_or(Disk::OwnFile, |id| Disk::Volume(*id))
@@ -100,7 +106,8 @@ impl DisksSeen {
 
 fn disks_of(missing: &MissingDisks) -> Vec<Disk> {
     let own = missing.own_files.then_some(Disk::OwnFile);
-    // Every replica has the VM's own files, so an invalid ID protects the replica.
+    // An unparsable ID is treated as a missing VM file. That is the safe choice: every replica holds the VM's
+    // files, so the replica stays protected.
     let volumes = missing.volume_ids.iter().take(MAX_REPORTED);
     let volumes = volumes.map(|id| id.parse().map_or(Disk::OwnFile, Disk::Volume));
     own.into_iter().chain(volumes).collect()
@@ -117,7 +124,7 @@ impl From<&DiskReport> for DisksSeen {
 }
 
 impl VmView {
-    /// Which disks its node last reported as missing.
+    /// Returns the disks that the VM's node last reported as missing.
     pub fn lost_disks(&self) -> Vec<Disk> {
         let volumes = Vec::from_iter(self.record.value.volumes.iter().map(|volume| volume.id));
         let seen = self.seen().and_then(|seen| seen.disks.as_ref());
@@ -141,7 +148,8 @@ impl VmView {
     }
 }
 
-/// Writes a VM and sends it to its node, if it is as it was read.
+/// Returns the writes that store `after` and update its node's assignment, guarded on the VM still being at
+/// the revision of `before`.
 pub fn rewriting(before: &Stored<VmRecord>, after: &VmRecord) -> Result<WriteSet, StoreError> {
     let key = keys::vm(after.project_id, after.id);
     Ok(WriteSet {
@@ -154,7 +162,8 @@ pub fn rewriting(before: &Stored<VmRecord>, after: &VmRecord) -> Result<WriteSet
 }
 
 impl Store {
-    /// Records the files of a report, before the report itself. True if the record must be read again.
+    /// Records the files that a report lists; called before the report itself is stored. Returns true if a
+    /// write was attempted, in which case the caller must read the VM's record again.
     pub(super) async fn settle_disks(
         &self,
         vm: &Stored<VmRecord>,
@@ -169,6 +178,8 @@ impl Store {
         };
         let known = &vm.value.disks;
         let mut files = seen.files.clone();
+        // A recorded root disk stays recorded even if the report lacks it, so that it counts as missing and
+        // is not created anew.
         files.extend(known.has_root().then(|| ROOT_FILE.to_owned()));
         if known.files.as_ref() == Some(&files) {
             return Ok(false);
@@ -180,7 +191,8 @@ impl Store {
         Ok(true)
     }
 
-    /// Completes the records of VMs whose disks an older release has created. Runs before the node gets its assignments.
+    /// Fills in the disk state of VMs whose disks an older release created. Runs before the node receives its
+    /// assignments.
     pub(crate) async fn infer_disks(&self, node: &Name, held: &Holdings) -> Result<(), StoreError> {
         const DOING: &str = "recording the disks of an older VM";
         for vm in self.assignments(node).await?.vms {
@@ -190,7 +202,7 @@ impl Store {
                 continue;
             }
             let id = vm.id.to_string();
-            let is_journaled = held.vms.iter().any(|held| held.vm_id == id);
+            let is_journaled = held.vms.iter().any(|entry| entry.vm_id == id);
             retry(DOING, || async {
                 let Some(view) = self.vm(vm.project_id, vm.id).await? else {
                     return Ok::<_, StoreError>(Some(()));
@@ -218,25 +230,28 @@ impl Store {
         Ok(())
     }
 
+    /// Infers whether the local root disk of a VM from an older release has been created. `is_journaled` says
+    /// whether the node's agent has an entry for the VM.
     async fn had_root_disk(&self, view: &VmView, is_journaled: bool) -> Result<bool, StoreError> {
         let vm = &view.record.value;
         if vm.boot_volume().is_some() || vm.snapshots.clone_source.is_some() {
             return Ok(false);
         }
         let Some(seen) = view.seen() else {
-            // A cluster restore drops the reports.
+            // There is no report, for example because a cluster restore dropped them.
             return Ok(view.observed.is_none() && vm.disks.files.is_none() && self.has_run(vm).await?);
         };
         if let Some(disks) = &seen.disks {
             return Ok(disks.files.contains(ROOT_FILE));
         }
-        // A restart on this node may not have created the disk yet.
+        // An HA restart onto this node may not have recreated the disk from its image yet.
         let is_reimaging = vm.ha
             && matches!(seen.phase, Phase::Preparing | Phase::Starting | Phase::Failed)
             && is_journaled
             && vm.placed.epoch > 1;
-        // Snapshots, clones and restores create a disk without a start. The first two leave a required node feature. A restore
-        // leaves only a later generation, so that counts if the node has forgotten the VM, or if it has nothing else to boot from.
+        // Snapshots, clones and restores create a disk without starting the VM. Snapshots and clones leave a
+        // required node feature as evidence. A restore leaves only a higher generation, which counts as
+        // evidence if the node has no entry for the VM or the VM has nothing else to boot from.
         let is_layered = vm.wishes.features.contains(crate::snapshot::SNAPSHOTS);
         let was_filled = !vm.snapshots.entries.is_empty()
             || ((is_layered || !is_journaled || (vm.image.is_none() && vm.cdroms.is_empty()))

@@ -1,4 +1,4 @@
-//! The store of a dry run, in which every node does at once what it is told.
+//! Dry-run support: a store that simulates nodes which carry out every assignment immediately.
 
 use hearth_service::fail_points::FailPoints;
 use hearth_service::tasks::Tasks;
@@ -11,7 +11,8 @@ use crate::update::RunningRecord;
 use crate::volume::VolumesSeen;
 use crate::{Store, StoreError, Stored, keys};
 
-/// A report can cause further work, as when a deleted VM frees its volumes.
+/// Maximum number of simulation rounds. Several are needed because a report can cause further work, as when a
+/// deleted VM frees its volumes.
 const MAX_ROUNDS: usize = 8;
 
 impl Store {
@@ -25,7 +26,7 @@ impl Store {
         self.client.is_dry_run()
     }
 
-    /// Takes over the reports that nodes would send on the VMs and volumes that a dry run has changed.
+    /// Applies the reports that nodes would send for the VMs and volumes that the dry run has changed.
     #[hearth_service::boxed]
     pub async fn simulate_nodes(&self) -> Result<(), StoreError> {
         for _ in 0..MAX_ROUNDS {

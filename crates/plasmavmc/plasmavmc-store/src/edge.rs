@@ -1,7 +1,8 @@
-//! IP pools, floating IPs and load balancers in the store.
+//! Records of IP pools, floating IPs and load balancers.
 //!
-//! All pools are one record, and so are all external addresses of a project. An allocation rewrites the record of the pools,
-//! so no two allocations, and no allocation and change of a pool, can pass each other.
+//! All pools are stored in one record, and each project has one record with all its external addresses. Every
+//! allocation also rewrites the pools record, so its revision serializes allocations against each other and
+//! against changes to a pool.
 
 mod stored;
 
@@ -56,17 +57,17 @@ impl Record for PoolsRecord {}
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pool {
-    /// Sorted, and all of one IP version.
+    /// The address ranges, sorted and all of the same IP version.
     pub ranges: Vec<PoolRange>,
     pub projects: BTreeMap<ProjectId, Name>,
     pub all_projects: bool,
     pub default: bool,
     pub interface: Option<String>,
     pub created_at_ms: i64,
-    /// The node whose own address it holds.
+    /// Set if the pool consists of this node's own address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<Name>,
-    /// The first and last ports of that address that may be forwarded; sorted.
+    /// The inclusive port ranges of the node's address that may be forwarded, sorted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<(u16, u16)>,
 }
@@ -76,6 +77,7 @@ impl Pool {
         self.ranges.iter().any(|range| range.contains(address))
     }
 
+    /// Whether all ports of `forward` lie within one of the pool's port ranges.
     pub fn grants(&self, forward: &Forward) -> bool {
         self.ports
             .iter()
@@ -106,16 +108,18 @@ pub struct Allocation {
     pub address: IpAddr,
     pub pool: Name,
     pub created_at_ms: i64,
-    /// It is a node's own address.
+    /// Whether the address is a node's own address.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_nodes: bool,
 }
 
-/// A NIC of a VM. It may have been deleted since; then it counts as absent.
+/// The VM NIC that receives an address's traffic. If the NIC has since been deleted, the target is treated as
+/// absent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Target {
     pub vm: VmId,
     pub nic: u8,
+    /// Distinguishes the NIC from earlier or later ones with the same index.
     pub serial: u64,
 }
 
@@ -124,10 +128,11 @@ pub struct FloatingIp {
     pub allocation: Allocation,
     pub description: String,
     pub attached: Option<Target>,
-    /// Sorted by protocol and port; empty while it is attached.
+    /// Port forwards, sorted by protocol and port. Empty while the address is attached to a NIC.
     pub forwards: Vec<Forward>,
 }
 
+/// A port forward for the inclusive range `port..=last_port`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Forward {
     pub protocol: TransportProtocol,
@@ -147,12 +152,12 @@ impl Forward {
 pub struct LoadBalancer {
     pub allocation: Allocation,
     pub settings: BalancerSettings,
-    /// The node that runs it. Written by the reconciler, like `relays`.
+    /// The node that runs the load balancer. The reconciler writes this field and `relays`.
     pub node: Option<Name>,
     pub relays: Vec<Relay>,
 }
 
-/// What the user chooses of a load balancer, with the defaults filled in.
+/// The user's settings for a load balancer, with defaults filled in.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BalancerSettings {
     pub selector: Labels,
@@ -161,11 +166,11 @@ pub struct BalancerSettings {
     pub allowed_sources: Vec<String>,
 }
 
-/// A protocol and a port of the backends.
+/// A protocol and port on the backends.
 pub type Service = (TransportProtocol, u16);
 
 impl BalancerSettings {
-    /// What each listener leads to.
+    /// Returns the backend service of each listener.
     pub fn listener_services(&self) -> impl Iterator<Item = Service> {
         let listeners = self.listeners.iter();
         listeners.map(|listener| (listener.protocol, listener.target_port.unwrap_or(listener.port)))
@@ -176,7 +181,8 @@ impl BalancerSettings {
     }
 }
 
-/// The port of a backend's node through which the load balancer reaches one of its services. Unique in the cluster.
+/// A port on a backend's node through which the load balancer reaches one service of that backend. The port
+/// is unique in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Relay {
     pub vm: VmId,
@@ -203,7 +209,7 @@ impl EdgeRecord {
         }
     }
 
-    /// Its addresses, by what holds them.
+    /// Returns the project's addresses, keyed by the floating IP or load balancer that holds each.
     pub fn allocations(&self) -> BTreeMap<AddressName, &Allocation> {
         let floating = self.floating_ips.iter();
         let floating = floating.map(|(name, ip)| (AddressKind::FloatingIp, name, &ip.allocation));
@@ -217,14 +223,15 @@ impl EdgeRecord {
     }
 }
 
-/// What a node last reported. It exists while the node has something to do for external addresses.
+/// A node's last report on its external addresses. The record exists only while the node has work for such
+/// addresses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StatusRecord {
     pub version: u32,
-    /// `None`: the cluster has one machine.
+    /// `None` in a single-node cluster.
     pub node_address: Option<IpAddr>,
     pub addresses: BTreeMap<IpAddr, AddressStatus>,
-    /// The addresses for which it has no working link.
+    /// The addresses for which the node has no working link.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub unreachable: BTreeSet<IpAddr>,
 }
@@ -235,20 +242,20 @@ impl Record for StatusRecord {}
 pub struct AddressStatus {
     pub announced: bool,
     pub problem: Option<String>,
-    /// The backends that were checked; for an unhealthy one, why.
+    /// The health check result of each checked backend: `None` if healthy, otherwise the reason.
     pub backends: BTreeMap<VmId, Option<String>>,
 }
 
-/// Pools, addresses and reports at one revision.
+/// The pools, project addresses and node reports, all read at one revision.
 #[derive(Debug)]
 pub struct EdgeSnapshot {
     pub pools: Stored<PoolsRecord>,
     pub projects: BTreeMap<ProjectId, Stored<EdgeRecord>>,
-    /// Of the nodes that are alive.
+    /// The reports of the nodes that have a live session.
     pub statuses: BTreeMap<Name, StatusRecord>,
 }
 
-/// Writes the pools if they are as they were read.
+/// Returns the write of the pools record, guarded on its revision. An empty record is deleted.
 pub fn pools_write(pools: &Stored<PoolsRecord>) -> Result<WriteSet, StoreError> {
     let write = if pools.value.pools.is_empty() {
         Op::delete(POOLS)
@@ -261,7 +268,8 @@ pub fn pools_write(pools: &Stored<PoolsRecord>) -> Result<WriteSet, StoreError> 
     })
 }
 
-/// Replaces a project's record if it is still `before`, and publishes or withdraws the DNS records that differ.
+/// Returns the writes that replace a project's record, guarded on the revision of `before`, and that publish
+/// or withdraw the DNS records of allocated and released addresses.
 pub fn project_write(
     project: ProjectId,
     before: &Stored<EdgeRecord>,
@@ -289,7 +297,7 @@ pub fn project_write(
 }
 
 impl Store {
-    /// Reads the pools, the nodes' reports, and the addresses of one project or of all.
+    /// Reads the pools, the nodes' reports, and the addresses of `project`, or of all projects for `None`.
     pub async fn edge(&self, project: Option<ProjectId>) -> Result<EdgeSnapshot, StoreError> {
         let reads = [
             Op::get(POOLS),
@@ -326,13 +334,13 @@ impl Store {
         Ok(snapshot)
     }
 
-    /// Commits a change; false when one of its guards fails.
+    /// Commits `change`. Returns false if one of its guards fails.
     pub async fn write_edge(&self, change: WriteSet) -> Result<bool, StoreError> {
         let txn = Txn::new().when(change.guards).then(change.writes);
         Ok(self.txn("writing external addresses", txn).await?.succeeded)
     }
 
-    /// Replaces a node's report, unless it is the same.
+    /// Stores a node's report, or deletes it for `None`. Skips the write if nothing has changed.
     pub async fn set_edge_status(
         &self,
         node: &Name,

@@ -1,7 +1,14 @@
-//! Guards, fences, and VMs that go to another node, in the store.
+//! Transactions for fencing a node and restarting its VMs on other nodes.
 //!
-//! A fence is written over a guard's record while its lease is absent; a move compares that fence. Both compare the
-//! election and the absence of lease and session, so what has been decided on an older picture changes nothing.
+//! Each node runs a fencing agent, its "guard", which has a record and a lease in Chainfire. Failover has two
+//! steps:
+//!
+//! 1. The leader marks the guard's record as fenced.
+//! 2. The leader moves each VM, provided that the record is still at the revision of the fence.
+//!
+//! Both transactions also require that this server is still the leader, and that the node has neither a guard
+//! lease nor an agent session. A decision based on stale state, such as one made before the node came back,
+//! therefore has no effect.
 
 use std::collections::BTreeMap;
 
@@ -24,36 +31,40 @@ use crate::{Store, StoreError, Stored, decode, encode, keys, pairs, power, uncha
 
 const GUARD_FORMAT: Format = Format::new("the guard record", guard::FORMAT);
 
-/// One node's guard, as the store has it.
+/// The state of one node's guard in Chainfire.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GuardView {
+    /// Whether the guard's lease exists.
     pub lease: bool,
-    /// The agent's session.
+    /// Whether the node's agent has a session.
     pub session: bool,
+    /// `None` if the guard's record is absent or unreadable.
     pub record: Option<GuardSeen>,
 }
 
-/// A VM on its way to another node.
+/// The inputs for moving one VM off a fenced node.
 #[derive(Debug)]
 pub struct Move<'a> {
     pub vm: &'a Stored<VmRecord>,
-    /// Revision of the fence of its node.
+    /// The revision at which the VM's current node was fenced.
     pub fence: i64,
     pub to: &'a NodeSnapshot,
-    /// The node's claims with this VM's in them.
+    /// The target node's resource claims, including this VM's.
     pub alloc: &'a AllocRecord,
-    /// What claims its passthrough devices there.
+    /// The writes that claim the VM's passthrough devices on the target node.
     pub devices: WriteSet,
+    /// The condition that this server is still the leader.
     pub leader: &'a Compare,
 }
 
 impl VmRecord {
-    /// Whether its directory on its node has UEFI variables or TPM state.
+    /// Whether the VM's directory on its node holds UEFI variables or TPM state.
     pub(crate) fn has_firmware_state(&self) -> bool {
         self.settings.has_uefi() || self.settings.tpm == Some(true)
     }
 
-    /// Why an HA VM waits for its node, because a restart elsewhere would leave data behind.
+    /// Returns the reason why an HA VM must wait for its node, if restarting it on another node would leave
+    /// data behind.
     pub fn waits_for_node(&self, planned_shutdown: bool) -> Option<&'static str> {
         if self.disks.replication.is_some() {
             return match self.complete_replica() {
@@ -96,7 +107,7 @@ impl VmRecord {
             .find_map(|(applies, why)| applies.then_some(why))
     }
 
-    /// What a user of HA must know about the VM's local data.
+    /// Returns a warning for the user if an HA restart would lose local data or cannot happen.
     pub fn ha_warning(&self) -> Option<String> {
         let loss = match self.waits_for_node(false) {
             _ if !self.ha && self.disks.replication.is_some() => return Some("this VM is replicated but not highly available, so only `hearth vm replication failover` starts it from its replica".to_owned()),
@@ -118,7 +129,7 @@ why if self.disks.replication.is_some() => return why.map(|why| format!("HA cann
     }
 }
 
-/// What the rule has to know of a VM.
+/// Returns the properties of a VM that the failover decision depends on.
 pub fn candidate(vm: &VmRecord) -> Candidate {
     Candidate {
         desired: vm.desired,
@@ -141,15 +152,17 @@ pub fn candidate(vm: &VmRecord) -> Candidate {
 }
 
 impl Store {
-    /// All guards, by node, at one revision.
+    /// Returns the guard state of every node, read at one revision.
     pub async fn guards(&self) -> Result<BTreeMap<Name, GuardView>, StoreError> {
         let reads = [guard::RECORDS, guard::LEASES, keys::SESSIONS].map(Op::list);
         let outcome = self.txn("reading guards", Txn::new().then(reads)).await?;
         let mut guards: BTreeMap<Name, GuardView> = BTreeMap::new();
         for kv in pairs(&outcome, 0) {
             let Some(node) = keys::last(&kv.key) else { continue };
-            // A record that cannot be read may be a fence: it is left alone, and nothing is moved by it.
-            let fenced = serde_json::from_slice(&kv.value).map(|r: GuardRecord| r.fenced_at_ms.is_some());
+            // An unreadable record may contain a fence. It is reported as absent, so it is neither
+            // overwritten nor used to justify a move.
+            let fenced =
+                serde_json::from_slice(&kv.value).map(|record: GuardRecord| record.fenced_at_ms.is_some());
             let is_known = GUARD_FORMAT.check_json("", "version", &kv.value).is_ok();
             guards.entry(node).or_default().record =
                 fenced.ok().filter(|_| is_known).map(|fenced| GuardSeen {
@@ -172,7 +185,8 @@ impl Store {
         Ok(guards)
     }
 
-    /// Writes the fence over a guard's record; false when anything has changed.
+    /// Marks the node's guard record as fenced. Returns false if the record is no longer at `revision`, the
+    /// node has a guard lease or agent session, or this server is no longer the leader.
     pub async fn fence(
         &self,
         node: &Name,
@@ -204,14 +218,14 @@ impl Store {
         Ok(self.txn("fencing a node", txn).await?.succeeded)
     }
 
-    /// The VMs of a node that may be restarted elsewhere.
+    /// Returns the VMs on `node` that may be restarted on another node.
     pub async fn movable_on(&self, node: &Name) -> Result<Vec<VmView>, StoreError> {
         let mut found = self.vms_on(node).await?;
         found.retain(|view| view.record.value.is_movable());
         Ok(found)
     }
 
-    /// The VMs that a node has; not those that are on their way to it.
+    /// Returns the VMs that are placed on `node`, excluding those that are migrating to it.
     pub async fn vms_on(&self, node: &Name) -> Result<Vec<VmView>, StoreError> {
         let prefix = keys::assigned_to(node);
         let listing = self.client().list(&prefix).await;
@@ -226,7 +240,8 @@ impl Store {
         Ok(found)
     }
 
-    /// Gives a VM that is on no other way to another node, in a higher epoch; false when anything has changed.
+    /// Moves a VM that is not migrating from its fenced node to another node, in a higher epoch. Returns
+    /// false if the move is not possible yet or any of its inputs has changed.
     pub async fn move_vm(&self, moved: &Move<'_>) -> Result<bool, StoreError> {
         let Some((_, mut change)) = self.failing_over(moved.vm, moved.to, moved.alloc, None).await? else {
             return Ok(false);
@@ -243,7 +258,12 @@ impl Store {
         self.commit("moving a VM to another node", change).await
     }
 
-    /// The VM on `target`, and the change that takes it from its lost node. `claims` are the target's with the VM's. `None`: not yet.
+    /// Prepares the move of a VM from its lost node to `target`. Returns the VM's new record and the writes,
+    /// which the caller commits as one transaction. `claims` are the target's resource claims, including this
+    /// VM's.
+    ///
+    /// Returns `None` if the target still has a superseded copy of the VM, or one of the VM's volumes cannot
+    /// move.
     #[hearth_service::boxed]
     pub async fn failing_over(
         &self,
@@ -271,7 +291,7 @@ impl Store {
                 if replica.has(volume) {
                     copies.push(volume.id);
                 } else if let Some(stored) = self.volume(before.project_id, volume.id).await? {
-                    // It stays on the lost node, detached.
+                    // The replica lacks this volume, so it is detached and stays on the lost node.
                     let mut freed = stored.value.clone();
                     freed.volume = freed.volume.freed();
                     after.volumes.retain(|held| held.id != volume.id);
@@ -284,7 +304,7 @@ impl Store {
         let alloc_key = keys::node_alloc(from);
         let alloc = self.get::<AllocRecord>(&alloc_key).await?;
         let basis = self.basis(before.project_id, &before.groups).await?;
-        // The volumes go along, in the same transaction as the epoch.
+        // The volumes change node in the same transaction that raises the VM's epoch.
         let Some(volumes) = self.volumes_moved(&mut after, &copies, trash_item).await? else {
             return Ok(None);
         };
@@ -293,6 +313,8 @@ impl Store {
         }
         let vm_key = keys::vm(before.project_id, before.id);
         let to_alloc = keys::node_alloc(to);
+        // The source must still be unreachable. The target must have an agent session and, for an HA VM, a
+        // guard lease.
         let mut guards = absent(from);
         guards.extend(before.ha.then(|| Compare::exists(guard::lease_key(to.as_str()))));
         guards.extend([
@@ -302,6 +324,7 @@ impl Store {
             unchanged(&keys::node_info(to), target.info.revision),
             unchanged(&to_alloc, target.alloc.revision),
         ]);
+        // The eviction record tells the lost node to remove its copy of the VM when it returns.
         let evicted = EvictedRecord {
             version: VERSION,
             epoch: before.placed.epoch,
@@ -342,13 +365,14 @@ impl Store {
         )))
     }
 
-    /// The incarnation that was taken away from a node, if its agent has not removed it yet.
+    /// Returns the record of a VM's eviction from `node`, if the node's agent has not removed its copy yet.
     pub async fn evicted(&self, node: &Name, vm: VmId) -> Result<Option<EvictedRecord>, StoreError> {
         let found = self.get::<EvictedRecord>(&keys::evicted(node, vm)).await?;
         Ok(found.map(|record| record.value))
     }
 
-    /// Whether a node still has a VM's superseded disk in the VM's directory, where a return of the VM would overwrite it.
+    /// Whether `node` still has a superseded disk in the VM's directory. Moving the VM back there would
+    /// overwrite that disk.
     pub async fn has_superseded_copy(&self, node: &Name, vm: VmId) -> Result<bool, StoreError> {
         Ok(self
             .evicted(node, vm)
@@ -356,7 +380,7 @@ impl Store {
             .is_some_and(|evicted| evicted.trash_item.is_some()))
     }
 
-    /// Everything that was taken away from a node and that its agent has not said to have removed.
+    /// Returns all VMs evicted from `node` whose removal its agent has not confirmed yet.
     pub async fn all_evicted(&self, node: &Name) -> Result<Vec<(VmId, EvictedRecord)>, StoreError> {
         let listing = self.client().list(keys::evicted_from(node)).await;
         let listing = listing.map_err(crate::while_doing("listing evicted VMs"))?;
@@ -367,14 +391,14 @@ impl Store {
         found.collect()
     }
 
-    /// Its agent has removed it.
+    /// Deletes an eviction record after the node's agent has removed its copy of the VM.
     pub async fn forget_evicted(&self, node: &Name, vm: VmId) -> Result<(), StoreError> {
         let txn = Txn::new().then([Op::delete(keys::evicted(node, vm))]);
         self.txn("forgetting an evicted VM", txn).await.map(drop)
     }
 }
 
-/// Neither its guard nor its agent says anything.
+/// Returns the conditions that `node` has neither a guard lease nor an agent session.
 fn absent(node: &Name) -> Vec<Compare> {
     vec![
         Compare::absent(guard::lease_key(node.as_str())),

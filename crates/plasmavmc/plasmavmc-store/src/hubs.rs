@@ -1,4 +1,5 @@
-//! Which servers there are, and which one each node's agent is connected to: consoles open there only.
+//! Records the running servers, and which server (the "hub") each node's agent is connected to. A VM's
+//! console can only be opened through the hub of its node.
 
 use std::net::SocketAddr;
 
@@ -18,6 +19,7 @@ struct HubRecord {
 impl Record for HubRecord {}
 
 impl Store {
+    /// Registers a running server. The entry disappears when `lease` expires.
     pub async fn note_server(&self, address: SocketAddr, lease: i64) -> Result<(), StoreError> {
         let put = Op::put_with_lease(keys::server(address), "", lease);
         self.txn("noting a server", Txn::new().then([put]))
@@ -31,6 +33,7 @@ impl Store {
         Ok(listing.kvs.iter().filter_map(|kv| keys::last(&kv.key)).collect())
     }
 
+    /// Records that the agent of `node` is connected to the server at `address`.
     pub async fn note_hub(&self, node: &Name, address: SocketAddr) -> Result<(), StoreError> {
         let put = encode(
             &keys::hub(node),

@@ -1,4 +1,7 @@
-//! What a guest knows itself and its disks by. It follows from the ids of its VM and volumes, unless a restore has inherited it.
+//! The identity that a guest sees: its UUID, instance ID, disk serial numbers and NIC addresses.
+//!
+//! The UUID and serial numbers are derived from the IDs of the VM and its volumes, unless a restored VM has
+//! inherited them from the original.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -15,13 +18,13 @@ use crate::port::Port;
 use crate::records::{VmRecord, VmVolume};
 use crate::{Store, keys};
 
-/// A disk's serial number has room for the last 20 characters of an id.
+/// Number of leading ID characters to drop, because a disk serial number holds only the last 20.
 const SERIAL_SKIPS: usize = 16;
 
-/// What a restored VM shows its guest of the VM that it replaces.
+/// The identifiers that a restored VM inherits from the VM that it replaces.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Inherited {
-    /// The SMBIOS UUID, which also begins the instance id.
+    /// The SMBIOS UUID, which is also the first part of the instance ID.
     pub uuid: Option<VmId>,
     /// The serial number of the boot disk.
     pub root_serial: Option<String>,
@@ -42,7 +45,7 @@ impl From<&VmSpec> for Inherited {
     }
 }
 
-/// The serial number of a volume.
+/// Returns a volume's serial number: the inherited one, or else the end of its ID.
 pub fn serial(id: VolumeId, inherited: Option<&str>) -> String {
     inherited.map_or_else(
         || id.to_string().chars().skip(SERIAL_SKIPS).collect(),
@@ -50,11 +53,11 @@ pub fn serial(id: VolumeId, inherited: Option<&str>) -> String {
     )
 }
 
-/// A guest's identity in a backup or snapshot. It must open in every later build.
+/// A guest's identity as saved in a backup or snapshot. Every later release must be able to read this format.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     pub uuid: VmId,
-    /// The instance id is `UUID-REVISION`, or the UUID alone at 0.
+    /// The instance ID is `UUID-REVISION`, or just the UUID when the revision is 0.
     pub revision: u32,
     pub root_serial: Option<String>,
     /// The serial numbers of the other volumes, by name.
@@ -66,7 +69,7 @@ pub struct Identity {
 pub struct SavedNic {
     pub index: u8,
     pub network: Option<Name>,
-    /// `None` if the LAN assigns it. The IPv6 address follows from it.
+    /// `None` if the LAN's DHCP server assigns the address. The IPv6 address is derived from this one.
     pub address: Option<Ipv4Addr>,
     pub mac: MacAddress,
 }
@@ -76,7 +79,8 @@ impl SavedNic {
         self.network.as_ref() == port.network.as_ref().map(|network| &network.name)
     }
 
-    /// Whether `port` takes this NIC's place.
+    /// Whether `port` corresponds to this saved NIC. Primary NICs match each other; other NICs match by
+    /// network.
     pub fn matches(&self, port: &Port) -> bool {
         match (self.index, port.index) {
             (0, 0) => true,
@@ -87,7 +91,7 @@ impl SavedNic {
 }
 
 impl Identity {
-    /// An identity of which only the UUID is known.
+    /// Returns an identity of which only the UUID is known.
     pub const fn of_uuid(uuid: VmId) -> Self {
         Self {
             uuid,
@@ -135,8 +139,10 @@ impl VmRecord {
         }
     }
 
-    /// Its identity when it had `config`, for a backup or snapshot that an older build took. After a change of keys or user
-    /// data, that is the first instance id: cloud-init remembers every id that it has run for.
+    /// Returns the identity that the VM had with `config`, for a backup or snapshot from an older release.
+    ///
+    /// If the SSH keys or user data have changed since, the first instance ID is used. This works because
+    /// cloud-init remembers every instance ID that it has run for.
     pub fn identity_with(&self, config: &VmConfig) -> Identity {
         let mut identity = self.identity();
         if (&self.ssh_keys, &self.user_data) != (&config.ssh_keys, &config.user_data) {
@@ -145,7 +151,7 @@ impl VmRecord {
         identity
     }
 
-    /// Takes over the parts of an identity that need no other record.
+    /// Applies the parts of `identity` that involve no record other than the VM's.
     pub fn inherit(&mut self, identity: &Identity) {
         self.updates.guest_data_revision = identity.revision;
         self.inherited = Inherited {
@@ -157,19 +163,20 @@ impl VmRecord {
         };
     }
 
-    /// Whether one of its disks has this serial number.
+    /// Whether one of the VM's disks has this serial number.
     pub fn has_serial(&self, serial: &str) -> bool {
         self.inherited.root_serial.as_deref() == Some(serial)
             || self.volumes.iter().any(|volume| volume.guest_serial() == serial)
     }
 
-    /// Whether its node needs [`FEATURE`].
+    /// Whether the VM has an inherited UUID or disk serial number.
     pub fn has_inherited_identity(&self) -> bool {
         !self.inherited.is_empty() || self.volumes.iter().any(|volume| volume.serial.is_some())
     }
 }
 
-/// Whether a VM of any project has this UUID: the original, or an earlier restore of it.
+/// Whether a VM in any project presents this UUID to its guest, either as the original or as an earlier
+/// restore of it.
 pub async fn is_in_use(store: &Store, uuid: VmId) -> Result<bool, ApiError> {
     let vms = store.list_all::<VmRecord>(keys::VMS).await?;
     Ok(vms

@@ -1,4 +1,7 @@
-//! With `release_stopped_vms`, a VM that is stopped claims only its disk on its node. It still counts against its quota.
+//! Releases the node resources of stopped VMs.
+//!
+//! With `release_stopped_vms`, a stopped VM is "idle": it claims only disk space on its node. It still counts
+//! against its project's quota.
 
 use plasmavmc_core::{Desired, Phase};
 
@@ -15,7 +18,9 @@ impl Store {
         }
     }
 
-    /// Whether the VM should claim only its disk. `None` keeps the claim as it is: a restore may start the VM again.
+    /// Returns whether the VM should claim only its disk space, or `None` to leave the claim unchanged. The
+    /// claim is left until the stop is confirmed, and during a hold, because a restore may start the VM
+    /// again.
     pub(crate) fn should_idle(&self, vm: &VmRecord, seen: Option<&ObservedRecord>) -> Option<bool> {
         if !self.release_stopped_vms || vm.desired == Desired::Running {
             return Some(false);
@@ -26,7 +31,7 @@ impl Store {
         (is_stopped && vm.hold.is_none()).then_some(true)
     }
 
-    /// The writes that bring a VM's claim in line with its last report.
+    /// Returns the writes that update the VM's claim on its node to match its last report.
     pub(crate) async fn settling_idle(
         &self,
         vm: &Stored<VmRecord>,

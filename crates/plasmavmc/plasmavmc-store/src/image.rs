@@ -1,4 +1,4 @@
-//! Images in the store. Their bytes are in `plasmavmc_hub::images`.
+//! Image records. The image contents are managed by `plasmavmc_hub::images`.
 
 use chainfire_client::{Compare, Op, Txn};
 use hearth_types::{ImageId, Name, ProjectId};
@@ -8,7 +8,7 @@ use crate::requests::WriteSet;
 use crate::vm::is_unknown;
 use crate::{Store, StoreError, Stored, decode, encode, keys, unchanged, while_doing};
 
-/// The holder of an image's name.
+/// Claims an image name and maps it to the image's ID.
 #[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
 struct ImageNameRecord {
     version: u32,
@@ -26,7 +26,7 @@ impl ImageRecord {
         keys::image_name(self.project, &self.name)
     }
 
-    /// The record and the claim of its name.
+    /// Returns the writes of the record and of its name claim.
     pub fn writes(&self) -> Result<[Op; 2], StoreError> {
         let holder = ImageNameRecord {
             version: VERSION,
@@ -37,7 +37,7 @@ impl ImageRecord {
 }
 
 impl VmRecord {
-    /// The images that it needs.
+    /// Returns the images that the VM uses: its boot image, rescue image and CD-ROMs.
     pub fn image_ids(&self) -> impl Iterator<Item = ImageId> {
         self.image
             .iter()
@@ -48,7 +48,7 @@ impl VmRecord {
 }
 
 impl Store {
-    /// All images, public or not, by name; private ones before a public one of the same name.
+    /// Returns all images sorted by name, with private images before a public one of the same name.
     pub async fn images(&self) -> Result<Vec<Stored<ImageRecord>>, StoreError> {
         let listing = self
             .client()
@@ -64,7 +64,7 @@ impl Store {
         Ok(images)
     }
 
-    /// The image of that name in a project, or with `None` among the public ones.
+    /// Looks up an image by name in `project`, or among the public images for `None`.
     pub async fn image_by_name(
         &self,
         project: Option<ProjectId>,
@@ -79,7 +79,8 @@ impl Store {
         }
     }
 
-    /// Registers an image under its name. False when the name is taken.
+    /// Registers an image and claims its name. Returns false if the name is taken or a guard of `write_set`
+    /// fails.
     pub async fn create_image(&self, image: &ImageRecord, write_set: WriteSet) -> Result<bool, StoreError> {
         let key = image.key();
         let txn = Txn::new()
@@ -90,6 +91,7 @@ impl Store {
         match self.txn("registering an image", txn).await {
             Ok(outcome) => Ok(outcome.succeeded),
             Err(error) if is_unknown(&error) => {
+                // The outcome is unknown. The key is new, so it exists only if the transaction was applied.
                 let found: Option<Stored<ImageRecord>> = self.get(&key).await?;
                 found.map_or(Err(error), |_| Ok(true))
             }
@@ -97,8 +99,9 @@ impl Store {
         }
     }
 
-    /// Replaces an image by `moved`, which has another owner. Creations that decided on the old record
-    /// fail their guard. False when it has changed meanwhile or the name is taken there.
+    /// Replaces `image` with `moved`, which has another owner. Concurrent creations that read the old record
+    /// fail their guard. Returns false if the image changed since it was read or the new owner already uses
+    /// the name.
     pub async fn move_image(
         &self,
         image: &Stored<ImageRecord>,
@@ -115,7 +118,7 @@ impl Store {
         Ok(self.txn("changing an image's visibility", txn).await?.succeeded)
     }
 
-    /// Gives an image another name. False when it has changed meanwhile or the name is taken.
+    /// Renames an image. Returns false if it changed since it was read or the new name is taken.
     pub async fn rename_image(
         &self,
         image: &Stored<ImageRecord>,
@@ -131,8 +134,9 @@ impl Store {
         self.commit("renaming an image", change).await
     }
 
-    /// Marks an image as being deleted, or takes the mark away. From the mark on no VM can be made from it, because
-    /// every creation compares the image's revision. `None` when it has changed meanwhile.
+    /// Sets or clears an image's `deleting` flag. Once it is set, no VM can be created from the image,
+    /// because every creation is guarded on the image's revision. Returns `None` if the image changed since
+    /// it was read.
     pub async fn mark_image(
         &self,
         image: &Stored<ImageRecord>,
@@ -153,7 +157,8 @@ impl Store {
         }))
     }
 
-    /// Removes an image that is marked. False when it has changed meanwhile.
+    /// Removes an image that is marked as deleting, and its name claim. Returns false if it changed since it
+    /// was read.
     pub async fn remove_image(
         &self,
         image: &Stored<ImageRecord>,
@@ -168,7 +173,7 @@ impl Store {
         Ok(self.txn("removing an image", txn).await?.succeeded)
     }
 
-    /// A VM that was made from the image, is being rescued with it or has it in a drive, if there is one.
+    /// Returns a VM that uses the image as its boot image, rescue image or CD-ROM, if there is one.
     pub async fn user_of_image(&self, image: ImageId) -> Result<Option<VmRecord>, StoreError> {
         let listing = self
             .client()
@@ -184,13 +189,17 @@ impl Store {
         Ok(None)
     }
 
-    /// A volume that is to be made from an image and is not yet.
+    /// Returns a volume that is still to be created from the image, if there is one.
     pub async fn volume_of_image(&self, image: ImageId) -> Result<Option<VolumeRecord>, StoreError> {
         let listing = self.client().list(keys::VOLUMES).await;
         for kv in &listing.map_err(while_doing("listing volumes"))?.kvs {
             let record: Stored<VolumeRecord> = decode(kv)?;
-            let from = record.value.image.as_ref().is_some_and(|from| from.id == image);
-            if from && !record.value.volume.made {
+            let uses_image = record
+                .value
+                .image
+                .as_ref()
+                .is_some_and(|source| source.id == image);
+            if uses_image && !record.value.volume.made {
                 return Ok(Some(record.value));
             }
         }

@@ -1,6 +1,7 @@
 //! Failed jobs and HA restarts, which the monitor turns into notifications.
 //!
-//! Each is written in the transaction of its cause, and replaces the last one of its VM, or of its project and kind of job.
+//! An incident is written in the same transaction as its cause. It replaces the previous incident for the
+//! same VM, or for the same project and kind of job.
 
 use chainfire_client::Op;
 use hearth_types::{Name, ProjectId, VmId};
@@ -12,7 +13,8 @@ use crate::time::now_ms;
 use crate::{StoreError, encode};
 
 pub const INCIDENTS: &str = "/plasmavmc/v1/incidents/";
-/// Shorter than the monitors remember what they have sent.
+/// How long incidents are kept. This is shorter than the time for which monitors remember the notifications
+/// that they have sent.
 pub const RETENTION_S: u64 = 12 * 3600;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -20,7 +22,7 @@ pub struct IncidentRecord {
     version: u32,
     pub at_ms: i64,
     pub project_id: ProjectId,
-    /// `None` for a job of the cluster.
+    /// `None` for a cluster-wide job.
     pub project: Option<Name>,
     pub incident: Incident,
 }
@@ -58,6 +60,7 @@ fn put(project_id: ProjectId, project: &Name, name: &str, incident: Incident) ->
     encode(&format!("{INCIDENTS}{project_id}/{name}"), &record)
 }
 
+/// Returns the write that records an HA restart of `vm` on the node `to`.
 pub(crate) fn ha_restart(vm: &VmRecord, to: &Name) -> Result<Op, StoreError> {
     let incident = Incident::HaRestart {
         vm: vm.id,
@@ -71,7 +74,10 @@ pub(crate) fn ha_restart(vm: &VmRecord, to: &Name) -> Result<Op, StoreError> {
     put(vm.project_id, &vm.project, &vm.id.to_string(), incident)
 }
 
-/// `None` for a cancelled job, for a transfer, whose client gets the error, and for a scheduled VM backup, which has a finding.
+/// Returns the write that records a job's failure.
+///
+/// Returns `None` for a cancelled job and for failures that are reported in another way: a transfer's client
+/// receives the error, and a scheduled backup or snapshot produces a health finding.
 pub fn job_failed(job: &JobRecord, subject: &Name, error: &str) -> Result<Option<Op>, StoreError> {
     let is_reported = match &job.task {
         Task::Transfer(_) => true,

@@ -1,7 +1,8 @@
-//! Records of unfinished jobs. A job's operation has the same id, and outlives it.
+//! Records of unfinished jobs. Each job has an operation with the same ID, which remains after the job has
+//! ended.
 //!
-//! Backups, verifications and restores of VMs are below [`BACKUP_JOBS`], in the form in which older servers run them too. All
-//! other jobs are below [`JOBS`], which older servers do not read.
+//! VM backups, verifications and restores are stored under [`BACKUP_JOBS`], in a format that older servers
+//! can run too. All other jobs are stored under [`JOBS`], which older servers do not read.
 
 use std::collections::BTreeSet;
 
@@ -23,13 +24,13 @@ use crate::{Store, StoreError, Stored, decode, encode, keys, pairs, unchanged};
 
 pub const BACKUP_JOBS: &str = "/plasmavmc/v1/backups/jobs/";
 pub const JOBS: &str = "/plasmavmc/v1/jobs/";
-/// An empty key under a lease for each transfer whose request is alive.
+/// Holds an empty, leased key for each transfer whose HTTP request is still running.
 pub const OWNERS: &str = "/plasmavmc/v1/jobowners/";
 
-/// Takes the place of the project in jobs and operations of the whole cluster.
+/// Placeholder project ID for cluster-wide jobs and operations.
 pub const CLUSTER: ProjectId = ProjectId::from_uuid(Uuid::nil());
 
-/// A job's result or error, for people.
+/// A job's result or error as human-readable text.
 pub type Outcome = Result<String, String>;
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -39,41 +40,42 @@ pub struct JobRecord {
     pub project_id: ProjectId,
     pub project: Name,
     pub organisation: OrganisationId,
-    /// Empty if an older server wrote the record; the operation always has it.
+    /// The requester. Empty if an older server wrote the record; the job's operation always has it.
     #[serde(default)]
     pub who: String,
     pub vm: Option<VmId>,
     #[serde(default)]
     pub volumes: Vec<VolumeId>,
-    /// The target, namespace and id of the VM backup that the job takes or reads, if any.
+    /// `target`, `namespace` and `backup` identify the VM backup that the job creates or reads, if any.
     pub target: Option<Name>,
     pub namespace: String,
     pub backup: String,
     pub task: Task,
-    /// 0 while it is queued, and above 1 once it was started again.
+    /// How often the job has been started; 0 while it is queued.
     pub attempts: u32,
-    /// It has begun to make its result visible.
+    /// Whether the job has begun to make its result visible.
     #[serde(default)]
     pub committing: bool,
-    /// Once this is set, only the clean-up is left.
+    /// Once this is set, only the job's cleanup remains.
     pub outcome: Option<Outcome>,
-    /// The kind, message and hint of its error, for a request that waits for it.
+    /// The kind, message and hint of the job's error, for a request that is waiting for the job.
     pub error: Option<(ErrorKind, String, Option<String>)>,
 }
 
+/// The work that a job does.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Task {
     Backup(BackupTask),
     Verify,
     Restore(RestoreTask),
-    /// A request that waits for its turn. `kind` is that of its operation.
+    /// A queued API request. `kind` is the kind of its operation.
     Request {
         kind: String,
         permission: String,
         request: serde_json::Value,
     },
-    /// The image is stored as the response to the idempotency key.
+    /// The created image is stored as the response for the idempotency key `key`.
     CreateImage {
         request: ImageCreate,
         key: String,
@@ -82,12 +84,12 @@ pub enum Task {
         request: ImageDownload,
         key: String,
     },
-    /// Carried out by its HTTP request instead of the runner.
+    /// An upload or download, which its HTTP request carries out instead of the job runner.
     Transfer(TransferKind),
     Drain {
         node: Name,
     },
-    /// The run with the job's id in the record of cluster backups.
+    /// Executes the run that has the job's ID in the cluster backup record.
     ClusterBackup {
         verify_only: bool,
     },
@@ -109,7 +111,7 @@ pub enum TransferKind {
 }
 
 impl Task {
-    /// The kind of its operation, if older servers know this task.
+    /// Returns the operation kind of a task that older servers can run, and `None` for all other tasks.
     pub const fn backup_kind(&self) -> Option<OperationKind> {
         match self {
             Self::Restore(RestoreTask { from_vm: Some(_), .. }) => None,
@@ -141,7 +143,7 @@ impl JobRecord {
         self.attempts > 0
     }
 
-    /// The kind of operation that users see, and the permission that starts and cancels it.
+    /// Returns the operation kind that users see, and the permission needed to start or cancel the job.
     pub fn kind_and_permission(&self) -> (&str, &str) {
         match &self.task {
             Task::Backup(task) if task.database.is_some() => ("backup_database", "vmc.vm.backup"),
@@ -171,7 +173,7 @@ impl JobRecord {
         }
     }
 
-    /// Why it cannot be cancelled now, and what to do instead.
+    /// If the job cannot be cancelled now, returns the reason and a hint for the user.
     pub fn uncancellable(&self) -> Option<(&'static str, &'static str)> {
         let wait = "wait for it to finish";
         match &self.task {
@@ -184,7 +186,7 @@ impl JobRecord {
                 "a cluster restore cannot be cancelled",
                 "delete the VMs and volumes whose data you do not need",
             )),
-            // A long verification may follow its commit.
+            // A backup stays cancellable because a long verification may follow its commit.
             Task::Backup(_) => None,
             _ => self
                 .committing
@@ -192,7 +194,7 @@ impl JobRecord {
         }
     }
 
-    /// What a failure at this point means for the data.
+    /// Returns a message that tells the user what state the data is in if the job fails now.
     pub fn data_after_failure(&self) -> Option<&'static str> {
         let (before, during) = match &self.task {
             Task::Backup(_) => (
@@ -223,7 +225,8 @@ impl JobRecord {
         Some(if self.committing { during } else { before })
     }
 
-    /// Its operation while it is queued. `subject` names the VM, volume, image, node or backup target.
+    /// Returns the job's operation in its initial, queued state. `subject` names the VM, volume, image, node
+    /// or backup target.
     pub fn operation(&self, subject: &Name) -> OperationRecord {
         let known = self.task.backup_kind();
         OperationRecord {
@@ -257,12 +260,12 @@ impl JobRecord {
         }
     }
 
-    /// The writes that queue it and begin its operation.
+    /// Returns the writes that queue the job and begin its operation.
     pub fn queue(&self, subject: &Name) -> Result<WriteSet, StoreError> {
         self.queue_as(&self.operation(subject))
     }
 
-    /// [`Self::queue`] with an amended operation.
+    /// Like [`Self::queue`], but with an operation that the caller has customized.
     pub fn queue_as(&self, operation: &OperationRecord) -> Result<WriteSet, StoreError> {
         let mut change = beginning(operation)?;
         change.guards.push(Compare::absent(self.key()));
@@ -271,7 +274,7 @@ impl JobRecord {
     }
 }
 
-/// The writes that stop a job with `outcome`, unless it has one already.
+/// Returns the writes that stop a job with `outcome`. An existing outcome is kept.
 pub fn stopping(job: &Stored<JobRecord>, outcome: Outcome) -> Result<WriteSet, StoreError> {
     let mut after = job.value.clone();
     after.outcome.get_or_insert(outcome);
@@ -281,14 +284,14 @@ pub fn stopping(job: &Stored<JobRecord>, outcome: Outcome) -> Result<WriteSet, S
     })
 }
 
-/// The jobs at one revision.
+/// The jobs as read at one revision.
 #[derive(Clone, Debug)]
 pub struct Jobs {
-    /// In the order in which they were accepted.
+    /// The jobs in the order in which they were accepted.
     pub all: Vec<Stored<JobRecord>>,
-    /// These fail if a job was added since.
+    /// Guards that fail if a job has been added since `revision`.
     pub guards: Vec<Compare>,
-    /// The transfers whose requests are alive.
+    /// The IDs of the transfers whose HTTP requests are still running.
     pub owned: BTreeSet<Uuid>,
     pub revision: i64,
     /// The revision at which each of `all` was accepted.
@@ -306,7 +309,7 @@ impl Jobs {
         self.records().take(count).any(|other| other.id == job.id)
     }
 
-    /// The jobs of the same project that were accepted before `job`.
+    /// Returns the jobs of the same project that were accepted before `job`.
     pub fn before(&self, job: &JobRecord) -> Vec<&JobRecord> {
         let earlier = self.records().take_while(|other| other.id != job.id);
         earlier
@@ -316,7 +319,7 @@ impl Jobs {
 }
 
 impl Store {
-    /// The jobs of one project, or of all.
+    /// Returns the jobs of `project`, or of all projects for `None`.
     pub async fn jobs(&self, project: Option<ProjectId>) -> Result<Jobs, StoreError> {
         let below = project.map(|project| format!("{project}/")).unwrap_or_default();
         let prefixes = [BACKUP_JOBS, JOBS, OWNERS].map(|prefix| format!("{prefix}{below}"));
@@ -341,7 +344,7 @@ impl Store {
         })
     }
 
-    /// The job behind an operation.
+    /// Returns the job that belongs to `operation`, if it has not ended.
     pub async fn job_of(&self, operation: &OperationRecord) -> Result<Option<Stored<JobRecord>>, StoreError> {
         let prefix = if operation.kind.is_backup_job() {
             BACKUP_JOBS

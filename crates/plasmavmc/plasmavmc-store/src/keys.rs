@@ -1,4 +1,4 @@
-//! Where things are kept in Chainfire. Private to this service, but for the published names.
+//! The key layout in Chainfire. The keys are private to PlasmaVMC, except for the published DNS names.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -13,20 +13,21 @@ pub const NODES: &str = "/plasmavmc/v1/nodes/";
 pub const MAINTENANCE: &str = "/plasmavmc/v1/maintenance/";
 pub const SESSIONS: &str = plasmavmc_client::startup::SESSIONS;
 pub const ADDRESSES: &str = "/plasmavmc/v1/addresses/";
-/// Chosen MAC addresses, by network number.
+/// Claims of chosen MAC addresses, by network number.
 pub const MACS: &str = "/plasmavmc/v1/macs/";
 pub const STATIC_IPV6: &str = "/plasmavmc/v1/staticipv6/";
 pub(crate) const VM_NAMES: &str = "/plasmavmc/v1/vmnames/";
 pub(crate) const IDEMPOTENCY: &str = "/plasmavmc/v1/idempotency/";
 pub const REQUESTS: &str = "/plasmavmc/v1/requests/";
 pub(crate) const OPERATIONS: &str = "/plasmavmc/v1/operations/";
-/// What VMs have taken, those too that are gone.
+/// The resource usage of VMs, including deleted ones.
 pub const USAGE: &str = "/plasmavmc/v1/usage/";
-/// What has changed last in a project.
+/// Each project's latest change record, which watchers use as a change feed.
 pub const CHANGES: &str = "/plasmavmc/v1/changes/";
 pub const IMAGES: &str = "/plasmavmc/v1/images/";
 pub(crate) const IMAGE_NAMES: &str = "/plasmavmc/v1/imagenames/";
-/// Private images have keys of their own: servers that predate them treat everything under [`IMAGES`] as public.
+/// Private images have a separate prefix, because servers that predate them treat everything under [`IMAGES`]
+/// as public.
 pub const PROJECT_IMAGES: &str = "/plasmavmc/v1/images-by-project/";
 pub(crate) const PROJECT_IMAGE_NAMES: &str = "/plasmavmc/v1/imagenames-by-project/";
 /// Covers [`IMAGES`] and [`PROJECT_IMAGES`], so that one read or watch sees an image that moves between them.
@@ -34,17 +35,17 @@ pub const ALL_IMAGES: &str = "/plasmavmc/v1/images";
 pub(crate) const QUOTAS: &str = "/plasmavmc/v1/quotas/";
 pub(crate) const GROUPS: &str = "/plasmavmc/v1/groups/";
 pub const NETWORKS: &str = "/plasmavmc/v1/networks/";
-/// Numbers of networks that are taken.
+/// Claims of network numbers.
 pub(crate) const NETWORK_NUMBERS: &str = "/plasmavmc/v1/networknumbers/";
-/// Addresses that are taken in projects' networks, by the networks' numbers.
+/// Claims of addresses in project networks, by network number.
 pub const NETWORK_ADDRESSES: &str = "/plasmavmc/v1/networkaddresses/";
 pub const SECURITY_GROUPS: &str = "/plasmavmc/v1/securitygroups/";
 pub(crate) const EVICTED: &str = "/plasmavmc/v1/evicted/";
 pub const VOLUMES: &str = "/plasmavmc/v1/volumes/";
 pub(crate) const VOLUME_NAMES: &str = "/plasmavmc/v1/volumenames/";
-/// What nodes are to do about volumes that no VM has.
+/// Work assigned to nodes for volumes that are not attached to a VM.
 pub(crate) const VOLUME_WORK: &str = "/plasmavmc/v1/volumework/";
-/// Servers that run, each under its lease.
+/// The running servers, each under its own lease.
 pub(crate) const SERVERS: &str = "/plasmavmc/v1/servers/";
 
 pub fn vm(project: ProjectId, vm: VmId) -> String {
@@ -87,7 +88,7 @@ pub fn node_alloc(node: &Name) -> String {
     format!("{NODES}{node}/alloc")
 }
 
-/// The server that a node's agent connected to last, in a cluster of several machines.
+/// Key of the server that a node's agent last connected to, in a multi-node cluster.
 pub fn hub(node: &Name) -> String {
     format!("/plasmavmc/v1/hubs/{node}")
 }
@@ -100,7 +101,7 @@ pub fn session(node: &Name) -> String {
     format!("{SESSIONS}{node}")
 }
 
-/// The claims of addresses in a project's network, or in those that all projects share.
+/// Prefix of the address claims in a project network, or for `None` in the networks that all projects share.
 pub(crate) fn addresses_of(network: Option<u16>) -> String {
     match network {
         Some(number) => format!("{NETWORK_ADDRESSES}{number}/"),
@@ -124,7 +125,7 @@ pub fn idempotency(project: ProjectId, key: &str) -> String {
     format!("{IDEMPOTENCY}{project}/{key}")
 }
 
-/// The record of a request under an idempotency key, in a project or for the whole cluster.
+/// Key of the record for an idempotency key, in a project or, for `None`, cluster-wide.
 pub fn request(project: Option<ProjectId>, key: &str) -> String {
     match project {
         Some(project) => format!("{REQUESTS}{project}/{key}"),
@@ -214,7 +215,7 @@ pub fn volume_work_of(node: &Name) -> String {
     format!("{VOLUME_WORK}{node}/")
 }
 
-/// The last part of a key, if it reads as a `T`.
+/// Parses the last `/`-separated segment of a key.
 pub fn last<T: std::str::FromStr>(key: &[u8]) -> Option<T> {
     std::str::from_utf8(key).ok()?.rsplit('/').next()?.parse().ok()
 }

@@ -1,11 +1,11 @@
 //! PlasmaVMC's data in Chainfire: keys, records, and the transactions that change them.
 //!
-//! It does not know HTTP, permissions or agents' connections.
+//! This crate does not know about HTTP, permissions or connections to agents.
 //!
 //! Entry points: [`Store`], [`keys`], [`records`].
 //!
-//! Invariants: each change is one transaction, guarded by the revisions that it was decided on. When a transaction's outcome is
-//! unknown, the caller reads again.
+//! Invariants: each change is one transaction, guarded by the revisions of the records that were read to
+//! decide on it. When a transaction's outcome is unknown, the caller reads the records again.
 
 #![allow(
     missing_docs,
@@ -83,7 +83,7 @@ use crate::requests::WriteSet;
 
 const FORMAT: Format = Format::new("the PlasmaVMC record", NEWEST_VERSION);
 
-/// Why the store could not do it.
+/// An error from a [`Store`] operation.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum StoreError {
     #[error("{doing}")]
@@ -134,7 +134,8 @@ impl From<StoreError> for ApiError {
     }
 }
 
-/// Marks an error with what was being done.
+/// Returns a `map_err` closure that adds a description of the failed action, such as "listing images", to a
+/// Chainfire error.
 pub fn while_doing(doing: &'static str) -> impl FnOnce(chainfire_client::Error) -> StoreError {
     move |source| StoreError::Chainfire { doing, source }
 }
@@ -151,7 +152,8 @@ fn table_error(doing: &'static str) -> impl FnOnce(TableError) -> StoreError {
     }
 }
 
-/// A record with the revision that guards its change. 0: it does not exist.
+/// A record and its modification revision, for use in an [`unchanged`] guard. Revision 0 means that the key
+/// does not exist.
 #[derive(Clone, Debug)]
 pub struct Stored<T> {
     pub value: T,
@@ -167,12 +169,15 @@ impl<T> From<chainfire_client::Stored<T>> for Stored<T> {
     }
 }
 
-/// The store. Clones share the connection.
+/// Handle to PlasmaVMC's data in Chainfire. Clones share the connection.
 #[derive(Clone, Debug)]
 pub struct Store {
     client: Client,
+    /// Batches concurrent single-key reads.
     reads: Arc<reads::Reads>,
+    /// Serializes the freeing of VMs in a project, whose transactions would conflict on its quota record.
     freeing: Arc<ProjectLocks>,
+    /// Held from counting a project's resources for a quota check until the new resource is written.
     counting: Arc<ProjectLocks>,
     fail_points: FailPoints,
     release_stopped_vms: bool,
@@ -203,12 +208,13 @@ impl Store {
     }
 
     pub async fn get<T: Record>(&self, key: &str) -> Result<Option<Stored<T>>, StoreError> {
-        let found = self.reads.get(key).await;
-        let found = found.map_err(while_doing("reading a record"))?;
-        found.as_ref().map(decode).transpose()
+        let result = self.reads.get(key).await;
+        let kv = result.map_err(while_doing("reading a record"))?;
+        kv.as_ref().map(decode).transpose()
     }
 
-    /// Records below a prefix after a position, at most `limit`, and whether there are more.
+    /// Returns up to `limit` records under `prefix` that follow the position `after`, and whether more
+    /// remain.
     async fn page<T: Record>(
         &self,
         doing: &'static str,
@@ -224,11 +230,17 @@ impl Store {
         Ok((records.into_iter().map(Stored::from).collect(), more))
     }
 
+    /// Runs a transaction, adding a change feed record for each project whose VMs or operations it writes.
+    ///
+    /// A transaction that creates a VM, volume or image is also guarded on its project being open, so it
+    /// cannot race with the project's deletion. It fails with [`StoreError::ProjectClosed`] if the project is
+    /// closed.
     pub async fn txn(&self, doing: &'static str, txn: Txn) -> Result<TxnOutcome, StoreError> {
         self.txn_about(doing, txn, None).await
     }
 
-    /// The same, and it is news of a VM whose own record it leaves alone.
+    /// Like [`Self::txn`], but also lists `vm` as changed although the transaction does not write that VM's
+    /// record.
     async fn txn_about(
         &self,
         doing: &'static str,
@@ -243,6 +255,7 @@ impl Store {
             .when([is_open(project)])
             .otherwise([Op::get(closed_key(project))]);
         let outcome = self.client.txn(txn).await.map_err(while_doing(doing))?;
+        // The read of the project's closed marker is the last operation of the failure branch.
         if !outcome.succeeded && outcome.get(outcome.responses.len().saturating_sub(1)).is_some() {
             return Err(StoreError::ProjectClosed);
         }
@@ -250,7 +263,7 @@ impl Store {
     }
 }
 
-/// Reads a record.
+/// Decodes a record, refusing format versions that this build does not know.
 pub fn decode<T: Record>(kv: &KeyValue) -> Result<Stored<T>, StoreError> {
     let damaged = |why: String| StoreError::Damaged {
         key: kv.key_text().into_owned(),
@@ -264,7 +277,7 @@ pub fn decode<T: Record>(kv: &KeyValue) -> Result<Stored<T>, StoreError> {
     })
 }
 
-/// Writes a record.
+/// Returns the operation that writes `value` to `key`.
 pub fn encode<T: Record>(key: &str, value: &T) -> Result<Op, StoreError> {
     let bytes = serde_json::to_vec(value).map_err(|error| StoreError::Damaged {
         key: key.to_owned(),
@@ -273,12 +286,12 @@ pub fn encode<T: Record>(key: &str, value: &T) -> Result<Op, StoreError> {
     Ok(Op::put(key, bytes))
 }
 
-/// The guard that a key is as it was read; revision 0: it does not exist.
+/// Returns a guard that `key` is still at `revision`. Revision 0 requires that the key does not exist.
 pub fn unchanged(key: &str, revision: i64) -> Compare {
     Compare::mod_revision(key).equal(revision)
 }
 
-/// The pairs read by operation number `index`.
+/// Returns the key-value pairs that the transaction's operation at `index` read.
 pub(crate) fn pairs(outcome: &TxnOutcome, index: usize) -> &[KeyValue] {
     match outcome.responses.get(index) {
         Some(OpOutcome::Get { kvs }) => kvs,
@@ -293,7 +306,7 @@ impl Store {
         listing.kvs.iter().map(decode).collect()
     }
 
-    /// Commits between two fail points.
+    /// Like [`Self::commit`], with one fail point before the commit and one after it.
     #[hearth_service::boxed]
     pub async fn commit_between(
         &self,
@@ -307,14 +320,17 @@ impl Store {
         Ok(committed)
     }
 
-    /// Writes a change if its guards hold; false when they do not.
+    /// Applies the writes of `change` atomically. Returns false, and writes nothing, if one of its guards
+    /// fails.
     pub async fn commit(&self, doing: &'static str, change: WriteSet) -> Result<bool, StoreError> {
         let txn = Txn::new().when(change.guards).then(change.writes);
         Ok(self.txn(doing, txn).await?.succeeded)
     }
 }
 
-/// Repeats a read, decide and write `attempt` while it returns `None`, which means that its transaction lost against another.
+/// Runs an optimistic read-modify-write `attempt` until it returns a value. `Ok(None)` means that its
+/// transaction lost a conflict and is retried. Fails with [`StoreError::Contended`] when the retries are
+/// exhausted.
 pub async fn retry<T, E, F>(doing: &'static str, mut attempt: impl FnMut() -> F) -> Result<T, E>
 where
     E: From<StoreError>,

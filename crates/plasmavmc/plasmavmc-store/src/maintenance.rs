@@ -1,4 +1,4 @@
-//! The VMs that return to a node after its maintenance.
+//! Records which VMs must move back to a node after its maintenance.
 
 use std::collections::BTreeMap;
 
@@ -10,17 +10,18 @@ use crate::records::Record;
 use crate::requests::WriteSet;
 use crate::{Store, StoreError, Stored, decode, encode, keys, pairs, unchanged};
 
-/// Exists from the start of a node's maintenance until its VMs are back.
+/// Exists from the start of a node's maintenance until its VMs have moved back.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MaintenanceRecord {
     pub version: u32,
+    /// Whether the maintenance has ended and the VMs are moving back.
     pub returning: bool,
     pub vms: BTreeMap<VmId, ProjectId>,
 }
 
 impl Record for MaintenanceRecord {}
 
-/// Replaces or deletes a node's record if it is still at `revision`.
+/// Returns the write that replaces a node's record, or deletes it for `None`, guarded on `revision`.
 pub fn replacing(
     node: &Name,
     revision: i64,
@@ -35,7 +36,7 @@ pub fn replacing(
 }
 
 impl Store {
-    /// The nodes that are in maintenance or returning from it.
+    /// Returns the nodes that are in maintenance or returning from it.
     pub async fn maintenances(&self) -> Result<Vec<(Name, Stored<MaintenanceRecord>)>, StoreError> {
         let txn = Txn::new().then([Op::list(keys::MAINTENANCE)]);
         let outcome = self.txn("listing nodes in maintenance", txn).await?;
@@ -45,7 +46,8 @@ impl Store {
         named.map(|(node, kv)| Ok((node, decode(kv)?))).collect()
     }
 
-    /// Applies [`replacing`] as the leader. It has no effect if the record or the leader has changed.
+    /// Commits a change from [`replacing`] as the leader. Has no effect if the record or the leader has
+    /// changed.
     pub async fn advance_maintenance(&self, change: WriteSet, leader: Compare) -> Result<(), StoreError> {
         let txn = Txn::new().when([leader]).when(change.guards).then(change.writes);
         self.txn("ending a node's maintenance", txn).await.map(drop)

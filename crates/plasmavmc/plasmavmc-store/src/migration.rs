@@ -1,7 +1,15 @@
-//! Migrations in the store. Each step is one transaction over the VM's revision: the VM has one place at every moment, and a
-//! claim on both nodes for as long as it may come to be on either.
+//! The transactions of a VM migration.
 //!
-//! While it is under way a VM counts in its groups for the node that it goes to.
+//! 1. Start: the target node gets a resource claim and an assignment in a new epoch.
+//! 2. The target reports its listening address, which is passed on to the source.
+//! 3. The source reports the handover, and the VM is placed on the target. Until then, the migration can be
+//!    aborted.
+//!
+//! Each step is one transaction that is guarded on the VM's revision. The VM is therefore placed on exactly
+//! one node at every moment, also after a server crash. It has a claim on both nodes for as long as it may
+//! end up on either.
+//!
+//! During a migration, the VM's placement groups count it as being on the target node.
 
 use chainfire_client::{Compare, Op, Txn};
 use hearth_types::{Name, VmId};
@@ -16,25 +24,26 @@ use crate::requests::WriteSet;
 use crate::vm::alloc_op;
 use crate::{Store, StoreError, Stored, encode, keys, power, retry, unchanged};
 
-/// All that a migration was decided on.
+/// The records on which the decision to start a migration was based.
 #[derive(Debug)]
 pub struct Departure<'a> {
     pub vm: &'a Stored<VmRecord>,
-    /// The VM with its migration.
+    /// The VM's new record, which includes the migration.
     pub after: &'a VmRecord,
     pub to: &'a NodeSnapshot,
-    /// The node's claims with this VM's in them.
+    /// The target node's resource claims, including this VM's.
     pub alloc: &'a AllocRecord,
-    /// The groups as they were read.
+    /// The VM's placement groups as they were read.
     pub basis: &'a Basis,
 }
 
-/// How often a migration's progress is noted in the VM's record.
+/// How often progress is written to the VM's record, where the sweep uses it to detect stalled migrations.
 const PROGRESS_PERIOD_MS: i64 = 60_000;
+/// The fail points before and after the commit that starts a migration.
 pub const FAIL_POINTS: [&str; 2] = ["migrate.decided", "migrate.begun"];
 
 impl Departure<'_> {
-    /// The writes that begin `migration`, which give the target a claim and an assignment.
+    /// Returns the writes that start `migration` and give the target a claim and an assignment.
     pub fn write_set(&self, migration: &MigrationRecord) -> Result<WriteSet, StoreError> {
         let vm = self.after;
         let to = &self.to.name;
@@ -50,14 +59,15 @@ impl Departure<'_> {
             encode(&vm_key, vm)?,
             encode(&alloc_key, self.alloc)?,
             encode(&keys::assign(to, vm.id), &arriving(vm, migration))?,
-            // The remains of an earlier stay give way to the higher epoch.
+            // The new, higher epoch supersedes any copy left from an earlier time on the target.
             Op::delete(keys::evicted(to, vm.id)),
         ];
         Ok(WriteSet { guards, writes }.and(regrouped(vm, self.basis, to)?))
     }
 }
 
-/// The node can take the VM now: its agent is there, and its guard, where the guest must not live without one.
+/// Returns the conditions that `node` can take the VM: its agent has a session and, for an HA VM, which must
+/// not run without a fencing guard, its guard has a lease.
 fn is_there(node: &Name, vm: &VmRecord) -> Vec<Compare> {
     let guard = vm.ha.then(|| Compare::exists(guard::lease_key(node.as_str())));
     std::iter::once(Compare::exists(keys::session(node)))
@@ -65,6 +75,7 @@ fn is_there(node: &Name, vm: &VmRecord) -> Vec<Compare> {
         .collect()
 }
 
+/// Returns the eviction record for the copy in `epoch` that a migration leaves behind on a node.
 pub fn evicted(vm: &VmRecord, epoch: u64) -> EvictedRecord {
     EvictedRecord {
         version: VERSION,
@@ -75,7 +86,7 @@ pub fn evicted(vm: &VmRecord, epoch: u64) -> EvictedRecord {
     }
 }
 
-/// The members of the VM's groups with its place changed.
+/// Returns the writes that record `node` as the VM's location in each of its placement groups.
 pub fn regrouped(vm: &VmRecord, basis: &Basis, node: &Name) -> Result<WriteSet, StoreError> {
     let mut write_set = WriteSet::default();
     for (name, group) in &basis.groups {
@@ -92,7 +103,8 @@ pub fn regrouped(vm: &VmRecord, basis: &Basis, node: &Name) -> Result<WriteSet, 
 }
 
 impl Store {
-    /// Takes over what a node says of a migration of one of its VMs. False: the node has nothing to do with the VM.
+    /// Applies a node's report on the migration of a VM. Returns false if the node is neither the VM's node
+    /// nor its migration target.
     pub async fn migration_reported(
         &self,
         node: &Name,
@@ -131,7 +143,8 @@ impl Store {
         .await
     }
 
-    /// What goes into a transaction about the migration's operation.
+    /// Returns the writes that apply `change` to the migration's operation. They are empty if the operation
+    /// is no longer open.
     async fn operation_of(
         &self,
         vm: &VmRecord,
@@ -176,12 +189,13 @@ impl Store {
             operation.writes.push(encode(&key, &after)?);
         }
         let txn = Txn::new().when(operation.guards).then(operation.writes);
-        // Whoever was faster knows more.
+        // A conflict is ignored, because the concurrent write carries more recent state.
         self.txn("noting how far a migration is", txn).await?;
         Ok(true)
     }
 
-    /// The target listens: the source is told.
+    /// Records the address at which the target is listening, and passes it to the source through its
+    /// assignment.
     async fn open_the_way(
         &self,
         vm: &Stored<VmRecord>,
@@ -213,7 +227,9 @@ impl Store {
         Ok(self.txn("opening the way of a VM", txn).await?.succeeded)
     }
 
-    /// Gives the VM to the target, with its volumes, in the migration's epoch. From here on the source has nothing of it.
+    /// Places the VM and its volumes on the target, in the migration's epoch. The same transaction removes
+    /// the source's assignment and claim. Aborts the migration instead if the target is unreachable or a
+    /// volume cannot move.
     async fn complete_migration(
         &self,
         vm: &Stored<VmRecord>,
@@ -235,7 +251,8 @@ impl Store {
         after.placed.node = to.clone();
         after.placed.epoch = moving.way.epoch;
         after.migration = None;
-        // An older server does not pass the list on to the source.
+        // Count only the volumes that the source reports as copied, because an older server does not pass the
+        // list of volumes on to the source.
         let copies: Vec<_> = moving
             .volumes
             .iter()
@@ -248,14 +265,14 @@ impl Store {
             return self.give_up_migration(vm, why, None, now_ms).await;
         };
         let open = self.open_operations(before.project_id, before.operation).await?;
-        let is_tracked = open.iter().any(|open| open.value.id == moving.operation);
+        let is_tracked = open.iter().any(|stored| stored.value.id == moving.operation);
         let operation = self.operation_of(before, &moving, |operation| {
             if let Some(aim) = &mut operation.passage {
                 aim.stood_ms = report.stood_ms;
             }
             operation.step("handed over", now_ms);
             if !is_tracked {
-                // No later report would end it.
+                // The VM's record no longer leads to this operation, so no later report would end it.
                 *operation = operation.clone().end(None, now_ms);
             }
         });
@@ -303,7 +320,8 @@ impl Store {
         Ok(outcome.succeeded)
     }
 
-    /// Ends a migration: the VM is where it was, and the target has nothing of it. True when there is none any more.
+    /// Aborts a migration: the VM stays on the source, and the target loses its assignment and claim. Returns
+    /// true if the VM has no migration afterwards, and false on a conflict.
     pub async fn give_up_migration(
         &self,
         vm: &Stored<VmRecord>,
@@ -319,6 +337,7 @@ impl Store {
         let to = &moving.to;
         let mut after = before.clone();
         after.migration = None;
+        // The target has seen this epoch, so it must never be used again.
         after.spent_epoch = moving.way.epoch;
         let basis = self.basis(before.project_id, &before.groups).await?;
         let groups = regrouped(before, &basis, from)?;
@@ -367,7 +386,7 @@ impl Store {
     }
 }
 
-/// What the target is told.
+/// Returns the target's assignment: the VM's usual one, in the migration's epoch.
 fn arriving(vm: &VmRecord, moving: &MigrationRecord) -> AssignRecord {
     AssignRecord {
         epoch: moving.way.epoch,

@@ -1,5 +1,5 @@
-//! A browser, as far as the pages need one: it keeps the cookie, fills in the form that it sees, and says where the form
-//! came from.
+//! A minimal browser for testing the HTML pages. It stores cookies, submits forms with an `Origin` header,
+//! and checks the security headers of every response.
 
 use axum::body::{Body, to_bytes};
 use axum::http::{Request, StatusCode};
@@ -10,11 +10,11 @@ use super::{Answer, PASSWORD, Server};
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Browser {
     pub(crate) cookie: Option<String>,
-    /// The cookie of a sign-in at another provider.
+    /// The cookie that holds the state of a sign-in at an external identity provider.
     pub(crate) away: Option<String>,
 }
 
-/// Percent-encodes a value of a form or a query.
+/// Percent-encodes a form or query value.
 pub(crate) fn encode(text: &str) -> String {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte);
     let one = |byte: u8| {
@@ -42,13 +42,13 @@ pub(crate) fn unescape(text: &str) -> String {
     text.replace("&#39;", "'").replace("&amp;", "&")
 }
 
-/// The value of a field of the page's form.
+/// Returns the value of the form field `name` in `page`.
 pub(crate) fn field(page: &str, name: &str) -> Option<String> {
     let (_, rest) = page.split_once(&format!("name=\"{name}\" value=\""))?;
     Some(unescape(rest.split_once('"')?.0))
 }
 
-/// Where a page takes the person on to, or a redirect.
+/// Returns the target of a `Location` header or of a meta refresh.
 pub(crate) fn onward(answer: &Answer) -> Option<String> {
     if let Some(location) = answer.headers.get("location") {
         return Some(location.to_str().unwrap().to_owned());
@@ -57,7 +57,7 @@ pub(crate) fn onward(answer: &Answer) -> Option<String> {
     Some(unescape(rest.split_once('"')?.0))
 }
 
-/// A parameter of an address.
+/// Returns the percent-decoded query parameter `name` of `uri`.
 pub(crate) fn parameter(uri: &str, name: &str) -> Option<String> {
     let (_, query) = uri.split_once('?')?;
     let value = query
@@ -77,6 +77,8 @@ pub(crate) fn parameter(uri: &str, name: &str) -> Option<String> {
 }
 
 impl Browser {
+    /// Sends a request with the stored cookies and stores those that the response sets. Asserts the cookie
+    /// attributes and, for HTML, the content security policy.
     pub(crate) async fn ask(
         &mut self,
         server: &Server,
@@ -115,7 +117,7 @@ impl Browser {
             let kept = match name {
                 "__Host-hearth" => &mut self.cookie,
                 "__Host-hearth-away" => &mut self.away,
-                other => panic!("the cookie {other}"),
+                other => panic!("unexpected cookie {other}"),
             };
             *kept = (!value.is_empty()).then(|| value.to_owned());
         }
@@ -147,7 +149,7 @@ impl Browser {
         self.ask(server, "GET", path, None, String::new()).await
     }
 
-    /// Sends a form as a page of ours does.
+    /// Submits a form with Aegis's own origin.
     pub(crate) async fn submit(&mut self, server: &Server, path: &str, fields: &[(&str, &str)]) -> Answer {
         let origin = server.aegis.settings().public_url.clone();
         self.ask(server, "POST", path, Some(&origin), form(fields)).await
@@ -164,7 +166,7 @@ impl Browser {
         self.submit(server, "/sign-in", &fields).await
     }
 
-    /// Presses a button of the consent page.
+    /// Submits the consent form on `page` with `decision`.
     pub(crate) async fn consent(&mut self, server: &Server, page: &Answer, decision: &str) -> Answer {
         let request = field(&page.text, "request");
         let token = field(&page.text, "token");
@@ -177,7 +179,8 @@ impl Browser {
         self.submit(server, "/consent", &fields).await
     }
 
-    /// Signs in on the page for devices and presses one of its buttons.
+    /// Submits `decision` for the user code `code` on the device page, first signing in as `root` if
+    /// necessary.
     pub(crate) async fn decide(&mut self, server: &Server, code: &str, decision: &str) -> Answer {
         let mut page = self.get(server, "/device").await;
         if field(&page.text, "then").is_some() {

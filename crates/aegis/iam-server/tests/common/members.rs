@@ -1,4 +1,4 @@
-//! Aegis servers over a Chainfire of three members.
+//! Aegis servers backed by a three-member Chainfire cluster.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,10 +14,10 @@ use test_env::wait;
 
 use super::{DOMAIN, Server, URL, secrets, settings};
 
-/// Every wait ends by then, on a machine that does much else.
+/// Upper bound for every wait. It is generous because the host may be under load.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
 
-/// Three members, which the caller starts, and their CA.
+/// Three Chainfire members and their CA. The caller starts the members.
 pub(crate) struct Cluster {
     pub(crate) members: Members,
     pki: Pki,
@@ -36,7 +36,7 @@ impl Cluster {
         self.pki.client(self.members.endpoints(), "service/aegis")
     }
 
-    /// An Aegis of its own over this store.
+    /// Starts a new Aegis server on this cluster.
     pub(crate) async fn server(&self, tasks: &Tasks) -> Server {
         let client = self.client();
         let config = AuthorizerConfig::new(URL, DOMAIN).of_aegis();
@@ -52,7 +52,7 @@ impl Cluster {
             opened.map_err(|error| format!("{error:?}"))
         })
         .await;
-        // Of the usual test server, only the store in memory is not used.
+        // `Server` requires an in-memory store, but this server does not use it.
         let unused = Authorizer::from_snapshot(
             AuthorizerConfig::new(URL, DOMAIN),
             Snapshot::empty(),

@@ -1,7 +1,8 @@
-//! A whole Aegis over a store in memory, without a port.
+//! Test harness: a complete Aegis server over an in-memory store. Requests go directly to its router, without
+//! a socket.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
-#![allow(dead_code, reason = "each test uses a part of it")]
+#![allow(dead_code, reason = "each test uses only part of the harness")]
 
 pub(crate) mod browser;
 pub(crate) mod members;
@@ -65,6 +66,7 @@ pub(crate) struct Server {
     pub(crate) ca_cert: String,
 }
 
+/// An HTTP response with its body read into a string.
 pub(crate) struct Answer {
     pub(crate) status: StatusCode,
     pub(crate) headers: HeaderMap,
@@ -76,6 +78,7 @@ impl Answer {
         serde_json::from_str(&self.text).unwrap_or_else(|error| panic!("{error} in `{}`", self.text))
     }
 
+    /// Returns the string at a JSON pointer in the body.
     pub(crate) fn str(&self, pointer: &str) -> String {
         self.json()
             .pointer(pointer)
@@ -85,7 +88,8 @@ impl Answer {
     }
 }
 
-/// The frame's client is never connected: idempotency keys and `If-Match` are tested in `processes.rs`.
+/// Builds the API router. Its Chainfire client never connects, because only idempotency keys and `If-Match`
+/// need it, and those are tested in `processes.rs`.
 pub(crate) fn router(aegis: &Aegis) -> Router {
     let config =
         chainfire_client::ClientConfig::new([format!("127.0.0.1:{}", test_env::keep_port().unwrap())]);
@@ -127,7 +131,7 @@ pub(crate) async fn server_at(url: &str) -> Server {
 }
 
 impl Server {
-    /// Another replica on the same store, with its own `public_url`.
+    /// Starts another replica on the same store, with its own `public_url`.
     pub(crate) async fn replica(&self, url: &str) -> Self {
         let secrets = Secrets {
             ca_cert: self.ca_cert.clone(),
@@ -148,7 +152,7 @@ impl Server {
         }
     }
 
-    /// The same server, for clients that address it as `host`.
+    /// Returns a handle to the same server that sets the `Host` header of every request to `host`.
     pub(crate) fn at(&self, host: &'static str) -> Self {
         let set_host = move |mut request: Request<Body>| async move {
             request.headers_mut().insert("host", host.parse().unwrap());
@@ -161,23 +165,24 @@ impl Server {
     }
 }
 
-/// With the first administrator, `root`.
+/// Starts a server and creates the first administrator, `root`. Returns the server and root's access token.
 pub(crate) async fn bootstrapped() -> (Server, String) {
     let server = server().await;
     let token = server.first_administrator().await;
     (server, token)
 }
 
-/// Who a request comes from.
+/// The credentials that a test request carries.
 #[derive(Clone, Debug)]
 pub(crate) enum As {
     Nobody,
     Token(String),
+    /// A client certificate with this identity path.
     Certificate(&'static str),
 }
 
 impl Server {
-    /// Makes `root` and signs it in.
+    /// Bootstraps the administrator `root` and returns its access token.
     pub(crate) async fn first_administrator(&self) -> String {
         let body = json!({"token": TOKEN, "username": "root", "password": PASSWORD});
         let answer = self.post("/v1/bootstrap", None, &body).await;
@@ -241,6 +246,7 @@ impl Server {
             .await
     }
 
+    /// Signs in with `PASSWORD` and returns the token response.
     pub(crate) async fn tokens(&self, username: &str) -> Answer {
         let answer = self
             .post(
@@ -253,7 +259,8 @@ impl Server {
         answer
     }
 
-    /// A token that Aegis takes for everything, also for making credentials.
+    /// Signs in and returns an access token that is valid for every request, including those that create
+    /// credentials.
     pub(crate) async fn sign_in(&self, username: &str) -> String {
         let refresh = self.tokens(username).await.str("/refresh_token");
         let answer = self.token_for_credentials(&refresh).await;
@@ -267,7 +274,7 @@ impl Server {
         self.form("/oauth2/token", &form).await
     }
 
-    /// Makes a user with the usual password and signs it in.
+    /// Creates a user with `PASSWORD` and returns its access token.
     pub(crate) async fn user(&self, root: &str, name: &str) -> String {
         let answer = self
             .post(
@@ -280,6 +287,7 @@ impl Server {
         self.sign_in(name).await
     }
 
+    /// Creates a role binding and returns its ID.
     pub(crate) async fn bind(&self, root: &str, subject: &str, role: &str, on: &str) -> String {
         let body = json!({"subject": subject, "role": role, "on": on});
         let answer = self.post("/v1/bindings", Some(root), &body).await;
@@ -299,7 +307,8 @@ pub(crate) fn memory(server: &Server) -> Store {
     server.store.clone().into_store()
 }
 
-/// Clients of 2da93797 refuse settings with a field that they do not know.
+/// Asserts that `settings` has only fields that `schema` had at release 2da93797, whose clients reject
+/// unknown fields.
 pub(crate) fn assert_released_clients_read(schema: &str, settings: &Value) {
     let document = include_str!("../../../../base/api-baseline/baseline/2da93797/openapi/aegis.json");
     let document: Value = serde_json::from_str(document).unwrap();

@@ -1,4 +1,4 @@
-//! Another program, which signs people in.
+//! An OAuth client that signs users in through Aegis, and helpers for JWTs and test records.
 
 use axum::http::StatusCode;
 use base64::Engine as _;
@@ -9,13 +9,13 @@ use serde_json::{Value, json};
 use super::browser::{Browser, field, form, onward, parameter};
 use super::{Answer, As, Server, memory};
 
-/// RFC 7636 appendix B.
+/// The PKCE example from RFC 7636 appendix B.
 pub(crate) const VERIFIER: &str = "dBjftJeZ4CVP-mB92K27uhbUJU1p1r_wW1gFWFOEjXk";
 pub(crate) const CHALLENGE: &str = "E9Melhoa2OwvFrEMTJguCHaoeK1t8URWbuGJSstw-cM";
 pub(crate) const CALLBACK: &str = "https://wiki.example/cb";
 pub(crate) const AFTER: &str = "https://wiki.example/bye";
 
-/// A part of a JWT: 0 is the header, 1 the claims.
+/// Decodes one part of a JWT without verifying it: index 0 is the header, 1 the claims.
 pub(crate) fn jwt_part(token: &str, index: usize) -> Value {
     serde_json::from_slice(
         &URL_SAFE_NO_PAD
@@ -29,7 +29,7 @@ pub(crate) fn claims(token: &str) -> Value {
     jwt_part(token, 1)
 }
 
-/// A JSON request with a token.
+/// Sends a JSON request with a bearer token.
 pub(crate) async fn call(server: &Server, token: &str, method: &str, path: &str, body: Value) -> Answer {
     server
         .send(
@@ -42,7 +42,7 @@ pub(crate) async fn call(server: &Server, token: &str, method: &str, path: &str,
         .await
 }
 
-/// Creates a user with a display name, an email address and the usual password.
+/// Creates a user with a display name, an email address and `PASSWORD`.
 pub(crate) async fn create_person(server: &Server, root: &str, name: &str, display_name: &str, email: &str) {
     let new =
         json!({"name": name, "password": super::PASSWORD, "display_name": display_name, "email": email});
@@ -63,7 +63,7 @@ pub(crate) async fn edit_records(server: &Server, prefix: &str, edit: impl Fn(&m
     }
 }
 
-/// A program that is registered.
+/// An OAuth client that is registered with Aegis.
 pub(crate) struct Program {
     pub(crate) name: &'static str,
     pub(crate) secret: Option<String>,
@@ -87,7 +87,8 @@ impl Program {
         assert_eq!(updated.status, StatusCode::OK, "{}", updated.text);
     }
 
-    /// The address that the program sends the browser to, with some parameters changed (or taken away: `None`).
+    /// Returns the path and query of an authorization request. Each entry of `changes` overrides a default
+    /// parameter, or removes it if the value is `None`.
     pub(crate) fn request(&self, changes: &[(&str, Option<&str>)]) -> String {
         let usual = [
             ("client_id", self.name),
@@ -115,7 +116,7 @@ impl Program {
         self.post(server, "/oauth2/token", fields).await
     }
 
-    /// Sends a form with its credentials.
+    /// Posts a form with the client's credentials added.
     pub(crate) async fn post(&self, server: &Server, path: &str, fields: &[(&str, &str)]) -> Answer {
         let mut fields = fields.to_vec();
         fields.push(("client_id", self.name));
@@ -140,7 +141,8 @@ impl Program {
         self.token(server, &fields).await
     }
 
-    /// Signs root in, in this browser, and returns the code.
+    /// Runs the authorization flow in `browser` and returns the code. Signs in as `root` and gives consent if
+    /// prompted.
     pub(crate) async fn code(
         &self,
         server: &Server,
@@ -158,6 +160,7 @@ impl Program {
         parameter(&to, "code").unwrap_or_else(|| panic!("{to}"))
     }
 
+    /// Runs the authorization code flow and returns the token response.
     pub(crate) async fn signed_in(&self, server: &Server, browser: &mut Browser) -> Answer {
         let code = self.code(server, browser, &[]).await;
         let tokens = self.redeem(server, &code).await;

@@ -1,4 +1,4 @@
-//! Aegis over TLS, for programs that do not know it.
+//! Serves Aegis over TLS on a loopback port, for tests with third-party clients.
 
 use std::path::Path;
 use std::time::{Duration, SystemTime};
@@ -14,7 +14,8 @@ use iam_client::grpc::decisions_client::DecisionsClient;
 
 use super::{DOMAIN, Server};
 
-/// Aegis behind a port, reached as `host`, with a certificate of an authority that is in `ca.crt`.
+/// Starts Aegis on a loopback port with `host` in its public URL, and writes its CA certificate to
+/// `dir/ca.crt`. Returns the server and the URL.
 pub(crate) async fn serve(dir: &Path, host: &str, tasks: &Tasks) -> (Server, String) {
     let address = std::net::SocketAddr::from(([127, 0, 0, 1], test_env::keep_port().unwrap()));
     let url = format!("https://{host}:{}", address.port());
@@ -24,7 +25,7 @@ pub(crate) async fn serve(dir: &Path, host: &str, tasks: &Tasks) -> (Server, Str
     (server, url)
 }
 
-/// Any router behind that port.
+/// Serves `router` over TLS at `address`, with a certificate from `authority`.
 pub(crate) async fn listen(
     dir: &Path,
     authority: &Authority,
@@ -41,7 +42,7 @@ pub(crate) async fn listen(
     });
 }
 
-/// An application's router on a loopback port, without TLS, until the test ends. Returns its URL.
+/// Serves an application's router on a loopback port, without TLS, until the test ends. Returns its URL.
 pub(crate) async fn serve_plain(router: axum::Router) -> String {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
@@ -68,14 +69,14 @@ pub(crate) fn issue(dir: &Path, authority: &Authority, service: &str) -> TlsConf
     tls
 }
 
-/// A client of the gRPC interface of what [`serve`] has started.
+/// Returns a gRPC client for the server that [`serve`] started.
 pub(crate) fn decisions(dir: &Path, url: &str) -> DecisionsClient<tonic::transport::Channel> {
     let identity = Identity::load(&files(dir, "aegis")).unwrap();
     let address = url.trim_start_matches("https://");
     DecisionsClient::new(channel(address, Some(&identity), &ChannelOptions::default()).unwrap())
 }
 
-/// A question with a token.
+/// Wraps `check` in a gRPC request with a bearer token.
 pub(crate) fn asked_by(token: &str, question: CheckRequest) -> tonic::Request<CheckRequest> {
     let mut request = tonic::Request::new(question);
     request

@@ -1,4 +1,4 @@
-//! Uses of a second factor that fail exactly one check.
+//! Second-factor requests that are refused because they fail exactly one check.
 
 use serde_json::json;
 
@@ -45,7 +45,10 @@ async fn a_session_without_the_factor_cannot_replace_it() {
     assert_eq!(act(&server, &mut browser, "begin", "").await.status, 412);
     assert_eq!(act(&server, &mut browser, "begin-passkey", "").await.status, 412);
     let again = act(&server, &mut browser, "confirm", &code(&server).await).await;
-    assert_eq!(again.status, 401, "it would show new recovery codes");
+    assert_eq!(
+        again.status, 401,
+        "confirming again would reveal new recovery codes"
+    );
 
     let token = field(&browser.get(&server, "/account").await.text, "token").unwrap();
     let right = code(&server).await;

@@ -1,4 +1,4 @@
-//! Sign-ins at another provider that fail exactly one check.
+//! Federated sign-ins that are refused because they fail exactly one check.
 
 use serde_json::json;
 

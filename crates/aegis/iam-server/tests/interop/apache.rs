@@ -51,7 +51,7 @@ async fn signs_in_with_its_defaults_and_is_signed_out() {
     std::fs::write(dir.join("apache.conf"), config).unwrap();
     std::fs::create_dir(dir.join("www")).unwrap();
     std::fs::write(dir.join("www/page"), "protected").unwrap();
-    // Started by root, it reads the page and the CA as `nobody`.
+    // When started as root, Apache reads the page and the CA certificate as the user `nobody`.
     std::fs::set_permissions(dir, std::fs::Permissions::from_mode(0o711)).unwrap();
     let mut process = Process::spawn(command.args(["-X", "-f", "apache.conf", "-d"]).arg(dir), dir);
     process.wait_for_port(port).await;
@@ -64,7 +64,7 @@ async fn signs_in_with_its_defaults_and_is_signed_out() {
     assert_eq!(
         web.get(&page).await.text,
         "protected",
-        "it has a session of its own"
+        "Apache's session must last until it receives the logout token"
     );
     assert_eq!(provider.server.aegis.send_logout_tokens().await.unwrap(), 1);
     assert!(web.get(&page).await.is_sign_in());

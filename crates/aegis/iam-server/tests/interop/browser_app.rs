@@ -1,4 +1,4 @@
-//! In Chromium: a single-page application with oidc-client-ts, and the form_post page.
+//! Tests in Chromium: a single-page application that uses oidc-client-ts, and the `form_post` response mode.
 
 use axum::response::{Html, Redirect};
 use axum::routing::{get, post};

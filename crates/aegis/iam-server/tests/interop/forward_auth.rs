@@ -1,4 +1,5 @@
-//! nginx, Traefik and Caddy protect an application, with the configurations of the guide.
+//! Forward authentication with nginx, Traefik and Caddy, using the configurations from
+//! `docs/guides/forward-auth.md`.
 
 use axum::http::HeaderMap;
 use serde_json::{Value, json};
@@ -11,6 +12,7 @@ use crate::common::tls;
 
 const GUIDE: &str = include_str!("../../../../../docs/guides/forward-auth.md");
 
+/// The protected application: responds with the `Remote-*` identity headers that it received.
 async fn echo(headers: HeaderMap) -> String {
     let identity = headers
         .iter()
@@ -22,6 +24,7 @@ async fn echo(headers: HeaderMap) -> String {
     lines.join(" ")
 }
 
+/// Starts `proxy` with its configuration from the guide. Returns `None` if the program is unavailable.
 async fn start(proxy: &str, provider: &Provider, port: u16) -> Option<Process> {
     let mut command = program(proxy)?;
     let dir = provider.dir();
@@ -74,7 +77,7 @@ async fn start(proxy: &str, provider: &Provider, port: u16) -> Option<Process> {
             .await
             .is_ok_and(|response| response.status() != 404)
     };
-    process.wait_for("its routes", has_routes).await;
+    process.wait_for("the proxy to load its routes", has_routes).await;
     Some(process)
 }
 

@@ -66,7 +66,7 @@ async fn accepts_an_id_token_with_its_defaults() {
             "--oidc-client-id=kubernetes",
             "--oidc-ca-file=ca.crt",
         ])
-        // What it needs with any provider.
+        // The remaining flags are unrelated to OpenID Connect.
         .args(["--etcd-servers", &store, "--secure-port", &port.to_string()])
         .args([
             "--bind-address=127.0.0.1",
@@ -98,9 +98,9 @@ async fn accepts_an_id_token_with_its_defaults() {
             .await
             .unwrap()
     };
-    // It reads the discovery document some seconds after it starts.
+    // kube-apiserver reads the discovery document a few seconds after it starts.
     apiserver
-        .wait_for("a review", async || {
+        .wait_for("the token to be accepted", async || {
             whoami(&token).await["kind"] == "SelfSubjectReview"
         })
         .await;

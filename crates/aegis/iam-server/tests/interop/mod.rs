@@ -25,12 +25,13 @@ use crate::common::{Server, tls};
 const USER: &str = "Jane.Doe@example.org";
 const EMAIL: &str = "jane@example.org";
 
-/// Aegis on a port, with the user [`USER`].
+/// An Aegis server on a loopback port, with the user [`USER`].
 struct Provider {
     server: Server,
     issuer: String,
+    /// The administrator's access token.
     root: String,
-    /// The user's ID.
+    /// The ID of [`USER`].
     sub: String,
     tasks: Tasks,
     dir: tempfile::TempDir,
@@ -62,7 +63,7 @@ impl Provider {
         self.dir().join("ca.crt")
     }
 
-    /// Creates a client, and returns its secret if it has one.
+    /// Creates a client and returns its secret, which is empty for a public client.
     async fn register(&self, client: Value) -> String {
         let created = self.server.post("/v1/clients", Some(&self.root), &client).await;
         assert_eq!(created.status, 201, "{}", created.text);

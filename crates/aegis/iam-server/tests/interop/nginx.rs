@@ -7,12 +7,13 @@ use super::web::Web;
 use super::{Provider, USER};
 use crate::common::PASSWORD;
 
-/// nginx connects from the network that the binding names, as a proxy in an office does.
+/// nginx's source address. It is inside the network that the test's binding allows, like a proxy in an
+/// office.
 const PROXY: &str = "127.0.10.1";
 const OFFICE: &str = "127.0.10.7";
 const OUTSIDE: &str = "127.0.99.5";
 
-/// A configuration with one HTTPS server.
+/// Returns an nginx configuration with one HTTPS server that contains the directives in `server`.
 pub(super) fn config(port: u16, server: &str) -> String {
     let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
         .map(|name| format!("{name}_temp_path {name};"))
@@ -25,7 +26,7 @@ pub(super) fn config(port: u16, server: &str) -> String {
     )
 }
 
-/// Returns the URLs of nginx and of the API proxy.
+/// Starts nginx in front of the API proxy. Returns the nginx process, nginx's URL and the API proxy's URL.
 async fn start(provider: &Provider) -> Option<(Process, String, String)> {
     let mut command = program("nginx")?;
     let dir = provider.dir();
@@ -72,7 +73,7 @@ async fn aegis_sees_the_real_client() {
     let token = server.sign_in(USER).await;
     for url in [&nginx, &api, &provider.issuer] {
         for (client, claimed, status) in [(&office, OUTSIDE, 200), (&outside, OFFICE, 403)] {
-            // The address that a client claims for itself counts nowhere.
+            // An address that the client claims in a header is ignored on every route.
             let request = client
                 .get(format!("{url}/v1/users"))
                 .bearer_auth(&token)

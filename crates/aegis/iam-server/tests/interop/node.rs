@@ -10,7 +10,7 @@ use super::process::{PATIENCE, Process, program};
 use super::{EMAIL, Provider, USER};
 use crate::common::program::{CALLBACK, call};
 
-/// Where `./test` has installed the packages.
+/// Returns the directory in which `./test` installed the npm packages, or `None` after reporting a skip.
 pub(super) fn modules() -> Option<PathBuf> {
     let modules = std::env::var_os("NODE_PATH")
         .map(PathBuf::from)
@@ -23,7 +23,8 @@ pub(super) fn modules() -> Option<PathBuf> {
     modules
 }
 
-/// A copy of the script, beside the packages: `import` does not look in `NODE_PATH`.
+/// Returns a command that runs the script `name`. The script is copied next to a link to the packages,
+/// because `import` does not search `NODE_PATH`.
 fn script(provider: &Provider, name: &str, input: &Value) -> Option<Command> {
     let mut command = program("node")?;
     let dir = provider.dir();
@@ -38,7 +39,8 @@ fn script(provider: &Provider, name: &str, input: &Value) -> Option<Command> {
     Some(command)
 }
 
-/// The script prints URLs for the user to open, reads where they lead, and prints its result as JSON.
+/// Runs a client script and checks its result. The script prints each URL that the user should open, reads
+/// the final URL from stdin, and prints its result as JSON. `expected` receives the user's ID.
 async fn run_client(name: &str, expected: impl FnOnce(&str) -> Value) {
     let provider = Provider::start().await;
     let secret = provider.register_default("my-app", CALLBACK).await;
@@ -121,7 +123,7 @@ async fn oidc_provider_with_its_defaults_is_an_upstream() {
     if test_env::requires_full("federation to oidc-provider") {
         return;
     }
-    // By default it has no claim but `sub`, which is the login.
+    // By default, oidc-provider's only claim is `sub`, which equals the login name.
     let provider = Provider::start().await;
     let Some(page) = federate(&provider, Value::Null, json!({}), "kim").await else {
         return;

@@ -9,7 +9,8 @@ use super::process::{Process, program};
 use super::{EMAIL, Provider};
 use crate::common::tls::serve_plain;
 
-/// Starts it, and returns its URL. The application responds with the user's email address.
+/// Starts oauth2-proxy and returns its process and URL. The application behind it responds with the user's
+/// email address.
 async fn start(provider: &Provider, more: &[&str]) -> Option<(Process, String)> {
     let mut command = program("oauth2-proxy")?;
     let application = async |headers: HeaderMap| headers["x-forwarded-email"].to_str().unwrap().to_owned();
@@ -28,7 +29,7 @@ async fn start(provider: &Provider, more: &[&str]) -> Option<(Process, String)> 
             "--oidc-issuer-url",
             &provider.issuer,
         ])
-        // What it needs with any provider.
+        // The remaining flags are required with any provider.
         .args([
             "--email-domain=*",
             "--cookie-secure=false",

@@ -1,4 +1,4 @@
-//! A foreign program that runs for the length of a test.
+//! Runs a third-party program for the duration of a test.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use test_env::wait;
 
-/// Every wait ends by then, on a machine that does much else.
+/// Upper bound for every wait. It is generous because the host may be under load.
 pub(super) const PATIENCE: Duration = Duration::from_secs(180);
 
-/// The program's command, or `None` after reporting a skip. It gets no proxy and no settings from the environment.
+/// Returns a command for the installed program `name`, or `None` after reporting a skip. The environment is
+/// cleared except for `PATH`, so the program inherits no proxy or other settings.
 pub(super) fn program(name: &str) -> Option<Command> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let directories = std::env::split_paths(&path).chain([PathBuf::from("/usr/sbin")]);
@@ -29,10 +30,11 @@ pub(super) fn program(name: &str) -> Option<Command> {
 /// How long a program has to exit after SIGTERM.
 const STOP_LIMIT: Duration = Duration::from_secs(5);
 
+/// A child process that is terminated on drop. The end of its log is printed if the test panics.
 pub(super) struct Process(testkit::process::Process);
 
 impl Process {
-    /// Starts the command in `dir`, which also gets its log.
+    /// Starts the command in `dir` and writes its log there.
     pub(super) fn spawn(command: &mut Command, dir: &Path) -> Self {
         let name = Path::new(command.get_program()).file_name().unwrap();
         let name = name.to_string_lossy().into_owned();
@@ -46,13 +48,13 @@ impl Process {
         self.0.log()
     }
 
-    /// Fails at once if the program exits.
+    /// Polls `is_done` until it returns true. Panics immediately if the program exits first.
     pub(super) async fn wait_for(&mut self, what: &str, mut is_done: impl AsyncFnMut() -> bool) {
         wait::until_async(what, PATIENCE, async || {
             let is_done = is_done().await;
             assert!(
                 is_done || self.0.ended().unwrap().is_none(),
-                "it exited before {what}"
+                "the program exited during the wait for {what}"
             );
             is_done
         })
@@ -61,11 +63,12 @@ impl Process {
 
     pub(super) async fn wait_for_port(&mut self, port: u16) {
         let is_open = async || tokio::net::TcpStream::connect(("127.0.0.1", port)).await.is_ok();
-        self.wait_for("its port", is_open).await;
+        self.wait_for("the program's port to open", is_open).await;
     }
 
     pub(super) async fn succeeds(mut self) {
-        let status = wait::until_async("its exit", PATIENCE, async || self.0.ended().unwrap()).await;
+        let status =
+            wait::until_async("the program to exit", PATIENCE, async || self.0.ended().unwrap()).await;
         assert!(status.success());
     }
 }
@@ -75,7 +78,8 @@ impl Drop for Process {
         if std::thread::panicking() {
             eprintln!("--- {}\n{}", self.0.name(), self.0.log_tail());
         }
-        // SIGTERM first: Apache removes its semaphores, and the others stop their children.
+        // Send SIGTERM first, so that Apache removes its semaphores and the other programs stop their
+        // children.
         let _ = self.0.terminate(STOP_LIMIT);
     }
 }

@@ -1,4 +1,5 @@
-//! A browser without scripts, over real connections: it keeps cookies, follows redirects and submits forms.
+//! A minimal browser that uses real connections. It stores cookies, follows redirects and submits forms, but
+//! runs no scripts.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,7 +14,7 @@ use crate::common::browser::unescape;
 #[derive(Clone)]
 pub(super) struct Web {
     pub(super) http: reqwest::Client,
-    /// By port and name.
+    /// Cookie values, keyed by port and cookie name.
     cookies: BTreeMap<(Option<u16>, String), String>,
 }
 
@@ -43,7 +44,8 @@ impl Web {
         }
     }
 
-    /// Follows redirects, but never off this machine: the page then has that URL and the status 0.
+    /// Sends `request` and follows redirects. A URL on any host but 127.0.0.1 is not fetched; the returned
+    /// page then has that URL and status 0.
     async fn load(&mut self, mut url: Url, mut request: RequestBuilder) -> Page {
         for _ in 0..20 {
             if url.host_str() != Some("127.0.0.1") {
@@ -101,7 +103,7 @@ impl Web {
         self.load(url.parse().unwrap(), self.http.get(url)).await
     }
 
-    /// Submits the form whose action contains `action`, with its filled-in fields and these.
+    /// Submits the form whose action contains `action`, with its prefilled values plus `fields`.
     pub(super) async fn submit(&mut self, page: &Page, action: &str, fields: &[(&str, &str)]) -> Page {
         let mut forms = page
             .text
@@ -127,7 +129,7 @@ impl Web {
         self.load(url, request.form(&values)).await
     }
 
-    /// Opens a URL, and does what Aegis's pages ask of [`super::USER`] on the way.
+    /// Opens `url` and completes any sign-in, consent and device approval pages as [`super::USER`].
     pub(super) async fn sign_in(&mut self, url: &str) -> Page {
         let mut page = self.get(url).await;
         for (action, fields) in [

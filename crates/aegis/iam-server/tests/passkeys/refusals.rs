@@ -1,4 +1,4 @@
-//! Passkeys that fail exactly one check.
+//! Passkey requests that are refused because they fail exactly one check.
 
 use serde_json::json;
 

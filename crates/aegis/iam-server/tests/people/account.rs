@@ -77,7 +77,7 @@ async fn users_manage_their_own_account_and_no_other() {
     assert_eq!(
         server.get("/v1/whoami", &kim).await.status,
         401,
-        "its session has ended"
+        "the token's session must have ended"
     );
     let kim = server.tokens("kim").await.str("/access_token");
     let own = Api(&server, &kim);

@@ -1,4 +1,4 @@
-//! CSV import. The forms of files are tested beside the reader.
+//! CSV import through the API. File format variants are covered by the CSV reader's unit tests.
 
 use serde_json::{Value, json};
 
@@ -13,6 +13,7 @@ pub(super) async fn import(api: Api<'_>, query: &str, file: &str) -> Answer {
         .await
 }
 
+/// Returns the outcome of each user in an import report.
 pub(super) fn outcomes(report: &Answer) -> Vec<String> {
     let users = report.json()["users"]
         .as_array()

@@ -118,7 +118,8 @@ impl Slapd {
     }
 }
 
-/// Sets the directory without a CA, and pins the certificate that the refusal names.
+/// Configures the directory without a CA, then pins the certificate whose fingerprint the error message
+/// reports.
 pub(super) async fn set_pinned(api: Api<'_>, mut settings: Value) {
     settings["ca"] = Value::Null;
     let refused = api
@@ -378,7 +379,7 @@ async fn a_large_group_follows_the_directory() {
     let Some(slapd) = Slapd::start(&server).await else {
         return;
     };
-    // It outlives an access token.
+    // Use an API key, because this test can run longer than an access token lives.
     let key = Api(&server, &root)
         .expect(201, "POST /v1/keys", json!({"name": "k"}))
         .await

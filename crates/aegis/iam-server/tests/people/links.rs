@@ -21,7 +21,7 @@ struct Mailbox {
 }
 
 impl Mailbox {
-    /// Starts an SMTP server and makes it the cluster's.
+    /// Starts an SMTP server and configures Aegis to send through it.
     async fn start(api: Api<'_>) -> Option<Self> {
         if !std::path::Path::new("/usr/lib/python3/dist-packages/aiosmtpd").exists() {
             test_env::skip("aiosmtpd is not installed (apt install python3-aiosmtpd)");
@@ -62,7 +62,7 @@ impl Mailbox {
         serde_json::from_str(&line.unwrap().unwrap().unwrap()).unwrap()
     }
 
-    /// The link in the next message, which must be for this address.
+    /// Returns the link in the next message, which must be addressed to `address`.
     async fn link_for(&mut self, address: &str) -> String {
         let message = self.next().await;
         assert_eq!(message["to"], json!([address]), "{message}");
@@ -85,7 +85,7 @@ pub(super) async fn set_password(server: &Server, link: &str, password: &str) ->
             ],
         )
         .await;
-    assert!(browser.cookie.is_none(), "a link signs nobody in");
+    assert!(browser.cookie.is_none(), "a link must not start a session");
     answer
 }
 
@@ -101,6 +101,7 @@ async fn new_link(api: Api<'_>, user: &str, request: Value) -> String {
         .str("/url")
 }
 
+/// Submits the "forgot password" form for `name` and processes the queued request.
 async fn forgot(server: &Server, name: &str) -> Answer {
     let answer = Browser::default()
         .submit(server, "/account/forgot", &[("username", name)])
@@ -241,7 +242,11 @@ async fn a_forgotten_password_reveals_no_account_and_floods_no_mailbox() {
     let link = mailbox.link_for("kim@example.org").await;
     api.expect(200, "PATCH /v1/users/kim", json!({"email": "safe@example.org"}))
         .await;
-    assert_eq!(open(&server, &link).await.status, 404, "the old mailbox is out");
+    assert_eq!(
+        open(&server, &link).await.status,
+        404,
+        "a link sent to the previous address must not work"
+    );
 }
 
 #[tokio::test]

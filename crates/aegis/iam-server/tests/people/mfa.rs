@@ -8,7 +8,7 @@ use super::{Api, NEW_PASSWORD, act, open_browser, sign_in};
 use crate::common::browser::{Browser, field};
 use crate::common::{Answer, PASSWORD, Server, bootstrapped, memory};
 
-/// The current code of the only authenticator key.
+/// Returns the current TOTP code for the only factor in the store.
 async fn code(server: &Server) -> String {
     let stored = memory(server)
         .list("/aegis/v1/secret/factors/")
@@ -79,7 +79,7 @@ async fn the_password_alone_opens_nothing_once_mfa_is_required() {
     assert_eq!(
         (again.status.as_u16(), field(&again.text, "key")),
         (401, field(&page.text, "key")),
-        "a typo keeps the key"
+        "a wrong code must not change the key"
     );
     let done = enrol(&server, &mut browser, &again, &code(&server).await).await;
     assert!(
@@ -97,7 +97,7 @@ async fn the_password_alone_opens_nothing_once_mfa_is_required() {
     let refused = sign_in(&server, "kim", NEW_PASSWORD).await;
     assert!(
         refused.text.contains("--code"),
-        "a reset leaves the factor: {}",
+        "a password reset must keep the factor: {}",
         refused.text
     );
 }
@@ -132,7 +132,8 @@ async fn a_stolen_password_does_not_enrol_beside_a_passkey() {
 #[tokio::test]
 async fn a_user_without_a_password_sets_up_a_factor_after_a_recent_sign_in() {
     let (server, _) = bootstrapped().await;
-    let ((mut browser, _), store) = (open_browser(&server, "root").await, memory(&server));
+    let (mut browser, _) = open_browser(&server, "root").await;
+    let store = memory(&server);
     let password = store.list("/aegis/v1/secret/passwords/").await.unwrap().remove(0);
     store
         .commit(Commit::default().delete(password.key))

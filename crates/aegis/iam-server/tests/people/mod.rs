@@ -1,4 +1,5 @@
-//! Users and where they come from: names, links, required MFA, the account page, CSV, LDAP and SCIM.
+//! User management and user sources: names, password links, required MFA, the account page, CSV import, LDAP
+//! and SCIM.
 
 mod account;
 mod import;
@@ -23,7 +24,7 @@ const NEW_PASSWORD: &str = "canary staple of the week";
 const SSH_KEY: &str =
     "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIGCSLepQd+6TnlADzy7nZI9VNQmvkSViPRrMFuj5UiRP ada@laptop";
 
-/// A server and a caller's token.
+/// An API client for tests: the server and the caller's token.
 #[derive(Clone, Copy)]
 struct Api<'a>(&'a Server, &'a str);
 
@@ -54,7 +55,7 @@ impl Api<'_> {
         self.expect(200, &format!("GET {path}"), Value::Null).await.json()
     }
 
-    /// Creates a user who administers users, groups and providers but holds nothing else, and returns a token.
+    /// Creates the user `desk`, who may only administer users, groups and providers, and returns its token.
     async fn help_desk(self) -> String {
         let token = self.0.user(self.1, "desk").await;
         let actions = [
@@ -88,7 +89,7 @@ async fn sign_in(server: &Server, username: &str, password: &str) -> Answer {
         .await
 }
 
-/// Enters the usual password in a new browser, and returns the browser with the page that follows.
+/// Submits the sign-in form as `name` in a new browser. Returns the browser and the response.
 async fn open_browser(server: &Server, name: &str) -> (Browser, Answer) {
     let mut browser = Browser::default();
     let page = browser.get(server, "/account").await;
@@ -96,7 +97,7 @@ async fn open_browser(server: &Server, name: &str) -> (Browser, Answer) {
     (browser, next)
 }
 
-/// Submits a form of the account page.
+/// Submits a form on the account page, adding its CSRF token.
 async fn act(server: &Server, browser: &mut Browser, fields: &[(&str, &str)]) -> Answer {
     let token = field(&browser.get(server, "/account").await.text, "token").unwrap();
     browser
@@ -108,7 +109,7 @@ async fn act(server: &Server, browser: &mut Browser, fields: &[(&str, &str)]) ->
         .await
 }
 
-/// Writes a certificate for `localhost` and its key, which the server's CA vouches for.
+/// Writes a `localhost` certificate issued by the server's CA, and its key. Returns both paths.
 fn localhost_certificate(server: &Server, dir: &Path) -> (PathBuf, PathBuf) {
     let request = LeafRequest {
         trust_domain: DOMAIN.to_owned(),

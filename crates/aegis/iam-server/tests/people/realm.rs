@@ -1,4 +1,5 @@
-//! Moving in from Keycloak, and out again. The hashes in `realm.json` are from Python's hashlib.
+//! Import of a Keycloak realm, and export in the same format. The hashes in `realm.json` come from Python's
+//! hashlib.
 
 use hearth_service::clock::now_s;
 use iam_authn::totp::{Algorithm, Parameters};
@@ -21,6 +22,7 @@ fn stored_hash(server: &Server) -> String {
     String::from_utf8(stored.unwrap().value).unwrap()
 }
 
+/// Asserts that the users, client, claims and credentials from `realm.json` work on `server`.
 async fn assert_moved_in(server: &Server) {
     let app = Program {
         name: "My_App",
@@ -151,10 +153,12 @@ async fn a_later_export_brings_its_changes_and_undoes_none_of_ours() {
     api.expect(200, "PATCH /v1/users/counter", json!({"disabled": true}))
         .await;
     let mut users = realm["users"].take();
-    (users[0]["lastName"], users[0]["groups"]) = (json!("King"), json!(["/admins"]));
-    (users[1]["enabled"], users[1]["username"]) = (json!(false), json!("root"));
+    users[0]["lastName"] = json!("King");
+    users[0]["groups"] = json!(["/admins"]);
+    users[1]["enabled"] = json!(false);
+    users[1]["username"] = json!("root");
     users[4]["requiredActions"] = json!([]);
-    // As `kc.sh export --dir` splits it.
+    // Split the realm into several files, as `kc.sh export --dir` does.
     let files = [
         realm,
         json!({"realm": "example", "users": users}),
@@ -204,11 +208,12 @@ async fn a_realm_takes_over_nothing_and_revives_nothing() {
     assert_eq!(
         api.get("/v1/clients/shop").await["settings"]["claims"],
         json!(null),
-        "the roles are another realm's"
+        "a client must not get role claims from another realm"
     );
     api.expect(400, "POST /scim/v2/Groups", json!({"displayName": "role:admin"}))
         .await;
-    // The second epoch, which a user that is created disabled and then enabled would have too.
+    // Raise the user's epoch once. The user is later re-created as disabled and then enabled, which also
+    // raises it once, so the old tokens would work again if both users started at the same epoch.
     api.expect(200, "PATCH /v1/users/moved", json!({"disabled": false}))
         .await;
     let old = server.tokens("moved").await;
@@ -216,7 +221,8 @@ async fn a_realm_takes_over_nothing_and_revives_nothing() {
         server.get("/v1/users", &old.str("/access_token")).await.status,
         403
     );
-    // More groups than a deletion leaves.
+    // Add the user to more groups than a deletion updates in its transaction, so that stale memberships
+    // remain.
     for n in 0..10 {
         api.expect(
             200,

@@ -1,4 +1,5 @@
-//! A Samba domain as Debian provisions it. Its ports are fixed, so the test runs in its own network and PID namespaces.
+//! Synchronization with a Samba domain in Debian's default configuration. Samba's ports are fixed, so the
+//! test runs in its own network and PID namespaces.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -15,6 +16,8 @@ const SAMBA: &str = "/usr/sbin/samba";
 const SECRET: &str = "Canary-in-Samba-1";
 const USERS: &str = "CN=Users,DC=corp,DC=test";
 
+/// Runs `line`, split at spaces, and asserts success. Extra arguments are passed unsplit, so they may contain
+/// spaces.
 fn run(line: &str, more: &[&str]) {
     let mut words = line.split(' ');
     let output = Command::new(words.next().unwrap())
@@ -81,7 +84,7 @@ fn provision(dir: &str) {
 #[tokio::test]
 #[ignore = "the child process of a_default_domain_synchronizes"]
 async fn in_namespace() {
-    assert_eq!(std::process::id(), 1, "it must run in its own namespaces");
+    assert_eq!(std::process::id(), 1, "this test must run in its own namespaces");
     run("ip link set lo up", &[]);
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path().to_str().unwrap();

@@ -14,7 +14,7 @@ fn patch(operations: &[Value]) -> Value {
     json!({"schemas": ["urn:ietf:params:scim:api:messages:2.0:PatchOp"], "Operations": operations})
 }
 
-/// The API key of a service account that administers the cluster.
+/// Creates a service account that administers the cluster, and returns its API key.
 async fn provisioner(api: Api<'_>) -> String {
     api.expect(
         201,
@@ -55,7 +55,7 @@ async fn a_provisioning_client_manages_users_and_groups() {
     assert_eq!(
         sign_in(&server, "jane.doe@example.org", PASSWORD).await.status,
         401,
-        "a placeholder is no password"
+        "the password in a SCIM request is a placeholder and must not sign in"
     );
     for (filter, total) in [
         ("userName eq \"jane.doe@EXAMPLE.org\"", 1),
@@ -269,7 +269,7 @@ async fn scim2_tester_finds_one_known_deviation() {
         .map(|result| &result["reason"])
         .collect();
     println!("{} checks", results.len());
-    // A user is always either enabled or disabled.
+    // `active` cannot be removed, because a user is always either enabled or disabled.
     assert_eq!(failed, ["PATCH modify() did not remove attribute 'active'"]);
     assert!(results.len() > 100);
     tasks.stop("the test is over");

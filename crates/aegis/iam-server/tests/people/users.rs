@@ -1,4 +1,4 @@
-//! Names, deletion, single group members, failed sign-ins and the recovery of an administrator.
+//! User names, deletion, changes to individual group members, failed sign-ins and administrator recovery.
 
 use serde_json::{Value, json};
 
@@ -176,7 +176,7 @@ async fn a_deleted_project_can_be_restored_with_its_id() {
         .await
         .str("/id");
     let owner = server.user(&root, "kim").await;
-    // More than one transaction holds.
+    // Create more bindings than fit into one transaction.
     for number in 0..101 {
         server
             .bind(

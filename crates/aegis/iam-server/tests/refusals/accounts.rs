@@ -1,4 +1,4 @@
-//! What ends a user's credentials, and what a restricted credential may not do to its account.
+//! Events that revoke a user's credentials, and account changes that a restricted credential may not make.
 
 use iam_server::store::Commit;
 use serde_json::{Value, json};
@@ -8,7 +8,7 @@ use crate::common::browser::{Browser, field, onward, parameter};
 use crate::common::program::{AFTER, Program, edit_records};
 use crate::common::{PASSWORD, Server, bootstrapped, memory};
 
-/// One credential of each kind that a sign-in of `root` gives.
+/// One credential of each kind that `root` can obtain by signing in.
 struct Credentials {
     wiki: Program,
     browser: Browser,
@@ -39,7 +39,7 @@ impl Credentials {
         }
     }
 
-    /// The kinds that still work.
+    /// Returns the names of the credentials that the server still accepts.
     async fn accepted(&self, server: &Server) -> Vec<&'static str> {
         let user_info = server.get("/oauth2/userinfo", &self.client_access_token).await;
         let statuses = [
@@ -132,7 +132,10 @@ async fn a_password_link_lasts_only_while_its_creator_could_create_it() {
     };
 
     let adas_binding = server.bind(&root, "user/ada", "viewer", "project/default").await;
-    assert!(!works().await, "the user has become stronger than the creator");
+    assert!(
+        !works().await,
+        "the user now has permissions that the link's creator lacks"
+    );
     unbind(&adas_binding).await;
     assert!(works().await);
 

@@ -1,4 +1,4 @@
-//! Who gets certificates and the seal keys, and what ends a database certificate.
+//! Access to certificates and seal keys, and revocation of database certificates.
 
 use std::time::SystemTime;
 
@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use super::{expect, set_principal_field};
 use crate::common::{As, DOMAIN, Server, bootstrapped};
 
+/// Requests a certificate for the identity `path` on behalf of `caller`, and returns the status.
 async fn issue(server: &Server, caller: &'static str, path: &str) -> u16 {
     let (_, csr) = signing_request(path).unwrap();
     let body = json!({"path": path, "machine": "node02", "address": "10.0.0.2", "csr": csr});
@@ -119,7 +120,8 @@ async fn a_database_certificate_does_not_outlive_its_api_key() {
     }
 }
 
-/// The caller is an administrator and shows no API key, so only its not being a user refuses.
+/// The caller is an administrator and presents no API key, so the only failing check is that it is not a
+/// user.
 #[tokio::test]
 async fn the_operators_certificate_exports_users_but_not_their_credentials() {
     let (server, _) = bootstrapped().await;

@@ -1,4 +1,4 @@
-//! What keeps a scope or a role from being deleted, and a deleted project from being restored or purged.
+//! Conditions that block deleting a scope or role, and restoring or purging a deleted project.
 
 use hearth_service::clock::now_s;
 use hearth_types::ProjectId;

@@ -1,4 +1,4 @@
-//! The device flow, for the CLI and for registered clients.
+//! Refusals in the device authorization flow, for the CLI and for registered clients.
 
 use iam_authn::SecretKind;
 use serde_json::{Value, json};
@@ -23,7 +23,7 @@ async fn poll(server: &Server, client: &Program, code: &str) -> Answer {
     client.token(server, &[grant, ("device_code", code)]).await
 }
 
-/// Opens the page that shows the request, and returns the status of the decision.
+/// Opens the device page for `request`, submits `decision`, and returns the response status.
 async fn decide(server: &Server, browser: &mut Browser, request: &Answer, decision: &str) -> u16 {
     let code = request.str("/user_code");
     let page = browser.get(server, &format!("/device?user_code={code}")).await;
@@ -39,7 +39,8 @@ async fn decide(server: &Server, browser: &mut Browser, request: &Answer, decisi
 #[tokio::test]
 async fn a_device_code_is_for_its_client_and_is_decided_once() {
     for is_cli in [true, false] {
-        // A server for each, because it limits the refused user codes of an address.
+        // Use a new server for each client, because a server limits the number of invalid user codes per
+        // address.
         let (server, root) = bootstrapped().await;
         let wiki = Program::new(&server, &root, "wiki", false).await;
         let other = Program::new(&server, &root, "other", false).await;

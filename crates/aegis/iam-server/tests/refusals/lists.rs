@@ -1,4 +1,4 @@
-//! Lists and lookups show nothing of another user, project or organisation.
+//! Lists and lookups reveal nothing about another user, project or organisation.
 
 use serde_json::{Value, json};
 

@@ -1,4 +1,5 @@
-//! Requests that fail exactly one check. Each stands beside the same request that passes it.
+//! Requests that are refused because they fail exactly one check. Each is paired with a request that differs
+//! only in passing that check.
 
 mod accounts;
 mod certificates;
@@ -15,7 +16,7 @@ use crate::common::browser::Browser;
 use crate::common::program::call;
 use crate::common::{Answer, Server, memory};
 
-/// Sends `METHOD PATH`, and checks the status.
+/// Sends `request`, written as `METHOD PATH`, and asserts the response status.
 async fn expect(server: &Server, token: &str, status: u16, request: &str, body: Value) -> Answer {
     let (method, path) = request.split_once(' ').unwrap();
     let response = call(server, token, method, path, body).await;
@@ -23,7 +24,7 @@ async fn expect(server: &Server, token: &str, status: u16, request: &str, body: 
     response
 }
 
-/// A browser in which the user has entered the password.
+/// Returns a browser in which `user` has submitted the sign-in form.
 pub(crate) async fn browser_of(server: &Server, user: &str) -> Browser {
     let mut browser = Browser::default();
     let page = browser.get(server, "/account").await;
@@ -36,7 +37,8 @@ pub(crate) async fn is_signed_in(server: &Server, browser: &Browser) -> bool {
     server.aegis.browser(cookie).await.unwrap().is_some()
 }
 
-/// Sets one field of a principal. The API changes `disabled` and `epoch` together, so that each hides the other's check.
+/// Sets one field of a principal directly in the store. The API changes `disabled` and `epoch` together, so a
+/// test that used it could not tell which of the two checks refused a request.
 pub(crate) async fn set_principal_field(server: &Server, name: &str, field: &str, value: Value) {
     let store = memory(server);
     let all = store.list("/aegis/v1/public/principals/").await.unwrap();

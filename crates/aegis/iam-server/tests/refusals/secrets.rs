@@ -1,4 +1,4 @@
-//! A secret's handle appears in lists and logs. Whoever knows only the handle gets nothing.
+//! A secret's handle appears in lists and logs, so knowing only the handle must not grant access.
 
 use axum::body::Body;
 use axum::http::{HeaderMap, Request};
@@ -11,7 +11,7 @@ use crate::common::browser::{Browser, form, onward, parameter};
 use crate::common::program::Program;
 use crate::common::{Server, URL, bootstrapped};
 
-/// A well-formed secret with the same handle and other random bytes.
+/// Returns a well-formed secret with the same handle as `secret` but different random bytes.
 pub(super) fn forged(kind: SecretKind, secret: &str) -> String {
     let secret = Secret::parse(kind, secret).unwrap();
     Secret::new(kind, secret.handle(), &[9; 32]).reveal()
@@ -107,7 +107,7 @@ async fn a_code_is_refused_to_another_client_without_ending_its_tokens() {
     assert_eq!(wiki.refresh(&server, &refresh).await.status, 200);
 }
 
-/// The status and headers with which Aegis responds to a proxy that protects `wiki`.
+/// Sends the request of a proxy that protects `wiki`, and returns the response status and headers.
 async fn forward_auth(server: &Server, uri: &str, headers: &[(&str, &str)]) -> (u16, HeaderMap) {
     let mut request = Request::get("/forward-auth/wiki").header("x-forwarded-uri", uri);
     for (name, value) in headers {

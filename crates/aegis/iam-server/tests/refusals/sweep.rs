@@ -1,4 +1,4 @@
-//! The sweep keeps each record for as long as a decision depends on it.
+//! The sweep of expired records must keep each record for as long as a decision depends on it.
 
 use std::pin::pin;
 use std::task::{Context, Waker};
@@ -22,7 +22,7 @@ async fn put(server: &Server, key: &str, record: &Value) {
     memory(server).commit(commit).await.unwrap();
 }
 
-/// A server with a live record of every kind that has a deadline.
+/// Starts a server that has an unexpired record of every kind with a deadline.
 async fn with_live_records() -> Server {
     let (server, root) = bootstrapped().await;
     let wiki = Program::new(&server, &root, "wiki", false).await;
@@ -158,7 +158,8 @@ async fn a_record_that_is_renewed_during_the_sweep_is_kept() {
     for kind in ["sessions", "devices", "assertions"] {
         let stored = store.list(&format!("{SECRETS}{kind}/")).await.unwrap().remove(0);
         let mut record: Value = stored.read().unwrap();
-        // The store in memory yields before each request, so the renewal lands before each of them in turn.
+        // The in-memory store yields before each request. Polling the sweep once more in each iteration
+        // therefore places the renewal before each of the sweep's requests in turn.
         for polls in 1..100 {
             record["end_ms"] = json!(0);
             put(&server, &stored.key, &record).await;
