@@ -1,4 +1,4 @@
-//! What users do with their own account, in a browser or through the API.
+//! Self-service operations on a user's own account, from a browser or through the API.
 
 use std::time::Instant;
 
@@ -24,28 +24,24 @@ use crate::store::Commit;
 /// A user without a password confirms a sensitive change by having signed in at most this many seconds ago.
 const RECENT_SIGN_IN_S: u64 = 600;
 
-/// Everything on the account page.
+/// The data shown on the account page.
 #[derive(Debug)]
 pub struct Account {
-    /// The user.
     pub user: User,
     /// Whether the user has a password, here or in a directory.
     pub has_password: bool,
     /// Whether an authenticator app is set up.
     pub has_factor: bool,
-    /// The passkeys.
     pub passkeys: Vec<Passkey>,
-    /// The SSH keys.
     pub ssh_keys: Vec<SshKey>,
-    /// The API keys that work.
+    /// The API keys that are still valid.
     pub api_keys: Vec<ApiKeyView>,
-    /// The sessions.
     pub sessions: Vec<SignInView>,
     /// The ID of this browser's session.
     pub current_session: String,
 }
 
-/// The caller, who must be a user with an unrestricted token.
+/// Returns the caller's ID. The caller must be a user with an unrestricted token.
 pub(super) fn own_user(context: &OpContext) -> Result<PrincipalId, ApiError> {
     let actor = context.actor();
     let Subject::User(id) = *actor.subject() else {
@@ -62,7 +58,7 @@ pub(super) fn own_user(context: &OpContext) -> Result<PrincipalId, ApiError> {
 }
 
 impl Aegis {
-    /// A user's name as people write it.
+    /// Returns the user's name, or an empty string if the user does not exist.
     #[must_use]
     pub fn username(&self, user: PrincipalId) -> String {
         self.authorizer()
@@ -72,8 +68,8 @@ impl Aegis {
             .to_owned()
     }
 
-    /// Users need no permission to change their own account, and each change leaves an audit record: without a rate limit,
-    /// anybody could fill the store.
+    /// Rate-limits users' changes to their own account. These need no permission and each writes an audit
+    /// record, so without a limit any user could fill the store.
     pub(super) fn limit_own_changes(&self, user: PrincipalId, by: &Acting) -> Result<(), ApiError> {
         if let (true, Ok(address)) = (by.actor == Subject::User(user).to_string(), by.address.parse()) {
             let now = Instant::now();
@@ -88,7 +84,8 @@ impl Aegis {
         Ok(is_from_directory || self.has_password(user).await?)
     }
 
-    /// Checks that it is the user, and not somebody at an unlocked screen, who makes a sensitive change.
+    /// Re-authenticates the user before a sensitive change, which protects against misuse of an unlocked
+    /// browser.
     pub(super) async fn confirm_identity(
         &self,
         browser: &Browser,
@@ -108,10 +105,7 @@ impl Aegis {
         Ok(())
     }
 
-    /// Reads everything on the account page.
-    ///
-    /// # Errors
-    /// When the store is unavailable.
+    /// Loads the data for the account page.
     pub async fn account(&self, browser: &Browser) -> Result<Account, ApiError> {
         let id = browser.principal();
         let snapshot = self.authorizer().snapshot();
@@ -130,7 +124,7 @@ impl Aegis {
     /// Gets the caller's profile.
     ///
     /// # Errors
-    /// 412 for a caller who is no user.
+    /// 412 if the caller is not a user.
     pub fn own_profile(&self, context: &OpContext) -> Result<User, ApiError> {
         match context.actor().subject() {
             Subject::User(id) => user_view(&self.authorizer().snapshot(), *id),
@@ -144,7 +138,8 @@ impl Aegis {
     /// Updates the caller's profile.
     ///
     /// # Errors
-    /// 401 for a new address with an ordinary token; 412 for a user of a directory, or for a new address without SMTP.
+    /// 401 if an ordinary access token is used to change the email address; 412 if a directory manages the
+    /// user, or if the address is changed while SMTP is not configured.
     pub async fn update_own_profile(
         &self,
         context: &OpContext,
@@ -158,7 +153,7 @@ impl Aegis {
         self.own_profile(context)
     }
 
-    /// Updates the profile of the browser's user. A new address requires the password.
+    /// Updates the profile of the browser's user. Changing the email address requires the password.
     ///
     /// # Errors
     /// As [`Self::update_own_profile`]; 401 for a wrong password.
@@ -212,7 +207,7 @@ impl Aegis {
     /// Changes the caller's password, which ends all of the user's sessions.
     ///
     /// # Errors
-    /// 400 for a weak password, 401 if the old one is wrong, 412 for a user of a directory.
+    /// 400 for a weak password, 401 if the old one is wrong, 412 if a directory manages the user.
     pub async fn change_password(
         &self,
         context: &OpContext,
@@ -223,7 +218,7 @@ impl Aegis {
             .await
     }
 
-    /// The same for the browser's user.
+    /// Changes the password of the browser's user.
     ///
     /// # Errors
     /// As [`Self::change_password`].
@@ -250,6 +245,8 @@ impl Aegis {
         let (_, verified) = self.verify_password(&name, &change.old_password, caller).await?;
         let hash = self.hash_new_password(&change.new_password, &name).await?;
         self.mutate_as(by, |snapshot| {
+            // The old password was verified outside this transaction. A different epoch means that the user's
+            // credentials were revoked in the meantime.
             if user_by_id(snapshot, id)?.epoch != verified.epoch {
                 return Err(
                     ApiError::new(ErrorKind::Unauthenticated, "the account has changed")
@@ -277,7 +274,7 @@ impl Aegis {
     /// Adds an SSH key of the browser's user.
     ///
     /// # Errors
-    /// 400, 401 for a wrong password, 429 for more than ten keys.
+    /// 400 for an invalid key, 401 for a wrong password, 429 for more than ten keys.
     pub async fn add_browser_ssh_key(
         &self,
         browser: &Browser,
@@ -292,9 +289,6 @@ impl Aegis {
     }
 
     /// Deletes an SSH key of the browser's user.
-    ///
-    /// # Errors
-    /// 404.
     pub async fn delete_browser_ssh_key(
         &self,
         browser: &Browser,
@@ -306,9 +300,6 @@ impl Aegis {
     }
 
     /// Ends a session of the browser's user.
-    ///
-    /// # Errors
-    /// 404.
     pub async fn end_own_session(
         &self,
         browser: &Browser,
@@ -320,9 +311,6 @@ impl Aegis {
     }
 
     /// Revokes an API key of the browser's user.
-    ///
-    /// # Errors
-    /// 404.
     pub async fn revoke_browser_api_key(
         &self,
         browser: &Browser,

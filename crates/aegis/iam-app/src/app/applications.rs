@@ -14,7 +14,7 @@ use super::paths::{no_such, parse_place, place_path};
 use super::{Aegis, Revised, invalid};
 use crate::store::Commit;
 
-/// Every service holds the definitions in memory.
+/// The limits are low because every service keeps all application definitions in memory.
 const MAX_APPLICATIONS: usize = 100;
 const MAX_ACTIONS: usize = 200;
 const MAX_RESOURCES: usize = 500;
@@ -76,7 +76,8 @@ fn check_resources(application: &ApplicationRecord) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// A role would get such a permission back unnoticed when it is defined again.
+/// Refuses to remove an action that a role still contains. Otherwise the role would silently regain the
+/// permission if the action were defined again.
 fn refuse_removing_used(
     snapshot: &Snapshot,
     old: &ApplicationRecord,
@@ -98,7 +99,8 @@ fn refuse_removing_used(
     Ok(())
 }
 
-/// Moving an application gives its resources to the administrators of the new scope.
+/// Requires the caller to hold all of the application's permissions on its current scope, because a move
+/// hands its resources to the administrators of the new scope.
 fn refuse_moving_unheld(
     context: &OpContext,
     snapshot: &Snapshot,
@@ -129,10 +131,7 @@ fn refuse_moving_unheld(
 }
 
 impl Aegis {
-    /// The applications.
-    ///
-    /// # Errors
-    /// 403.
+    /// Lists the applications.
     pub fn applications(&self, context: &OpContext) -> Result<Vec<Application>, ApiError> {
         context.check("iam.application.list", &ResourceRef::Root)?;
         let snapshot = self.authorizer().snapshot();
@@ -142,10 +141,7 @@ impl Aegis {
             .collect())
     }
 
-    /// One application.
-    ///
-    /// # Errors
-    /// 403, 404.
+    /// Gets an application by name.
     pub fn application(&self, context: &OpContext, name: &str) -> Result<Application, ApiError> {
         context.check("iam.application.list", &ResourceRef::Root)?;
         let snapshot = self.authorizer().snapshot();
@@ -156,7 +152,7 @@ impl Aegis {
     /// Creates or updates an application.
     ///
     /// # Errors
-    /// As every change; 412 if a role has an action that would be removed.
+    /// 412 if a role contains an action that would be removed.
     pub async fn set_application(
         &self,
         context: &OpContext,
@@ -212,7 +208,7 @@ impl Aegis {
     /// Deletes an application.
     ///
     /// # Errors
-    /// As every change; 412 while a role has one of its permissions.
+    /// 412 while a role contains one of its permissions.
     pub async fn delete_application(&self, context: &OpContext, name: &str) -> Result<Revised<()>, ApiError> {
         self.mutate(context, |snapshot| {
             context.check("iam.application.delete", &ResourceRef::Root)?;

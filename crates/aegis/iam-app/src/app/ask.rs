@@ -1,7 +1,7 @@
-//! Questions about rights: explanations, searches, dry runs.
+//! Authorization queries: explained decisions, searches and dry runs of policy changes.
 //!
-//! About oneself everybody may ask. About others, whoever may see the bindings of the place; and what a search finds
-//! elsewhere is left out.
+//! Callers may always query their own access. A query about another subject requires `iam.binding.list` on
+//! the scope, and searches omit the scopes where the caller lacks that permission.
 
 use std::time::SystemTime;
 
@@ -24,10 +24,10 @@ use super::paths::{
 use super::policy::{checked_binding, place_denied};
 use super::{Aegis, invalid};
 
-/// Most changes that are tried together.
+/// Maximum number of changes in one simulation.
 const MAX_TRIALS: usize = 20;
 
-/// What is taken as known, with the clock where it says no time.
+/// Builds the evaluation context from a query's assumptions. The time defaults to now.
 pub(super) fn given_context(given: &Given, by: AuthenticatedBy) -> Context {
     let now = SystemTime::now()
         .duration_since(SystemTime::UNIX_EPOCH)
@@ -48,7 +48,7 @@ pub(super) fn given_attributes(given: &Given) -> Attributes<'_> {
     }
 }
 
-/// How a subject would prove who it is.
+/// Returns how a subject of this kind normally authenticates.
 pub(super) const fn would_come_by(subject: &Subject) -> AuthenticatedBy {
     match subject {
         Subject::Workload(_) => AuthenticatedBy::Certificate,
@@ -65,7 +65,7 @@ fn known_action<'a>(snapshot: &Snapshot, name: &'a str) -> Result<&'a str, ApiEr
     Ok(name)
 }
 
-/// Whether the caller may see who is bound on the place.
+/// Checks that the caller may list the role bindings of the scope.
 pub(super) fn may_look(context: &OpContext, node: Node, path: &str) -> Result<(), ApiError> {
     context
         .check("iam.binding.list", &node.as_resource())
@@ -74,7 +74,8 @@ pub(super) fn may_look(context: &OpContext, node: Node, path: &str) -> Result<()
 }
 
 impl Aegis {
-    /// Whom a question is about, and what is known of it. About others only for those who may look.
+    /// Resolves the subject of a query and its evaluation context. The subject defaults to the caller; naming
+    /// one requires permission to list the scope's bindings.
     fn about(
         &self,
         context: &OpContext,
@@ -97,10 +98,7 @@ impl Aegis {
         Ok((subject, given_context(given, by)))
     }
 
-    /// Decides and says why.
-    ///
-    /// # Errors
-    /// 403, 404.
+    /// Decides an access request and explains the decision.
     pub fn check(&self, context: &OpContext, request: &CheckRequest) -> Result<CheckAnswer, ApiError> {
         let snapshot = self.authorizer().snapshot();
         let action = known_action(&snapshot, &request.action)?;
@@ -124,10 +122,7 @@ impl Aegis {
         })
     }
 
-    /// Everybody who may do something on a place.
-    ///
-    /// # Errors
-    /// 403, 404.
+    /// Lists the subjects that may perform an action on a scope.
     pub fn who_can(&self, context: &OpContext, request: &WhoCan) -> Result<Found, ApiError> {
         let snapshot = self.authorizer().snapshot();
         let action = known_action(&snapshot, &request.action)?;
@@ -144,10 +139,7 @@ impl Aegis {
         })
     }
 
-    /// Everything that somebody may do on a place.
-    ///
-    /// # Errors
-    /// 403, 404.
+    /// Lists the actions that a subject may perform on a scope.
     pub fn what_can(&self, context: &OpContext, request: &WhatCan) -> Result<Found, ApiError> {
         let snapshot = self.authorizer().snapshot();
         let node = parse_place(&snapshot, &request.on)?;
@@ -167,10 +159,8 @@ impl Aegis {
         })
     }
 
-    /// Every place where somebody may do something: of another's places, those whose bindings the caller may see.
-    ///
-    /// # Errors
-    /// 404.
+    /// Lists the scopes on which a subject may perform an action. For another subject, the result is limited
+    /// to the scopes whose bindings the caller may list.
     pub fn on_which(&self, context: &OpContext, request: &OnWhich) -> Result<Found, ApiError> {
         let snapshot = self.authorizer().snapshot();
         let action = known_action(&snapshot, &request.action)?;
@@ -178,7 +168,7 @@ impl Aegis {
         let (subject, known) = match request.subject.as_deref() {
             None => (actor.subject().clone(), actor.context()),
             Some(path) => {
-                // Whoever may look nowhere learns not even whether the subject exists.
+                // A caller who cannot list bindings anywhere must not learn whether the subject exists.
                 if on_which(
                     snapshot.world(),
                     actor.subject(),
@@ -210,10 +200,11 @@ impl Aegis {
         })
     }
 
-    /// What changes would do to everybody's access, on the places whose bindings the caller may see.
+    /// Computes how policy changes would alter access, without applying them. The result is limited to the
+    /// scopes whose bindings the caller may list.
     ///
     /// # Errors
-    /// 403, 404; 400 for more than twenty changes.
+    /// 400 for more than twenty changes.
     pub async fn simulate(&self, context: &OpContext, request: &Simulate) -> Result<Simulation, ApiError> {
         if request.changes.is_empty() || request.changes.len() > MAX_TRIALS {
             return Err(invalid(format!("a simulation takes 1 to {MAX_TRIALS} changes")));
@@ -228,7 +219,7 @@ impl Aegis {
         }
         let known = given_context(&request.given, AuthenticatedBy::Token);
         let before = snapshot.clone();
-        // Many thousands of decisions: beside the event loop.
+        // This evaluates many thousands of decisions, so it must not block the event loop.
         let work = move || {
             let found = difference(before.world(), after.world(), &changes, known);
             (found, after)
@@ -251,7 +242,8 @@ impl Aegis {
     }
 }
 
-/// A change as a value. Whoever may not see the bindings of its place gets the answer of a place that is not there.
+/// Converts a proposed change into a [`Change`]. If the caller may not list the bindings of its scope, the
+/// error is the same as for a scope that does not exist.
 fn tried(context: &OpContext, snapshot: &Snapshot, trial: &Trial) -> Result<Change, ApiError> {
     let world = snapshot.world();
     let look = |on: &str| may_look(context, parse_place(snapshot, on)?, on);

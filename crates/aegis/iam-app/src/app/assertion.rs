@@ -1,4 +1,5 @@
-//! Public keys of programs and service accounts, and the assertions that they sign with the other half.
+//! Public keys of OAuth clients and service accounts, and verification of the JWT assertions that they sign
+//! with the private keys.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::PrincipalId;
@@ -15,7 +16,7 @@ use super::{Aegis, Revised, invalid, now_ms};
 use crate::store::records::{AccountKeysRecord, AssertionRecord, VERSION, account_keys_key, assertion_key};
 use crate::store::{Commit, StoreError};
 
-/// Most keys of one holder: the one in use, the next, and some room.
+/// Maximum number of keys per client or account: the current key, the next one, and a few spare.
 const MAX_KEYS: usize = 5;
 
 fn checked(keys: &PublicKeys) -> Result<Vec<String>, ApiError> {
@@ -29,10 +30,7 @@ fn checked(keys: &PublicKeys) -> Result<Vec<String>, ApiError> {
 }
 
 impl Aegis {
-    /// The public keys of an OAuth client.
-    ///
-    /// # Errors
-    /// 403, 404.
+    /// Gets the public keys of an OAuth client.
     pub async fn client_public_keys(&self, context: &OpContext, name: &str) -> Result<PublicKeys, ApiError> {
         context.check("iam.client.get", &ResourceRef::Root)?;
         let (_, record) = self
@@ -42,10 +40,7 @@ impl Aegis {
         Ok(PublicKeys { keys: record.keys })
     }
 
-    /// The public keys of a service account.
-    ///
-    /// # Errors
-    /// 403, 404.
+    /// Gets the public keys of a service account.
     pub async fn account_public_keys(
         &self,
         context: &OpContext,
@@ -60,10 +55,10 @@ impl Aegis {
         })
     }
 
-    /// Gives a program its public keys, all of them: what is not among them is void.
+    /// Replaces all public keys of an OAuth client.
     ///
     /// # Errors
-    /// As every change; 400 for what is no public key, 412 for a public program.
+    /// 400 for an invalid key, 412 for a public client.
     pub async fn set_client_keys(
         &self,
         context: &OpContext,
@@ -95,11 +90,11 @@ impl Aegis {
         .await
     }
 
-    /// Gives a service account its public keys, all of them. Whoever has the other half of one acts as the account, so
-    /// the caller must hold everything that the account holds.
+    /// Replaces all public keys of a service account. The holder of a private key can act as the account, so
+    /// the caller must hold every permission that the account holds.
     ///
     /// # Errors
-    /// As every change; 400 for what is no public key.
+    /// 400 for an invalid key.
     pub async fn set_account_keys(
         &self,
         context: &OpContext,
@@ -148,8 +143,9 @@ impl Aegis {
         }
     }
 
-    /// Whether the assertion is the client's, signed with one of its keys, and was not used before. Of any number that
-    /// bring the same one, at whatever server, it counts for one.
+    /// Returns whether the assertion names this client, is signed with one of its keys and has not been used
+    /// before. If several requests present the same assertion, even to different servers, at most one
+    /// succeeds.
     pub(super) async fn accepts_assertion(
         &self,
         client: &str,
@@ -178,7 +174,8 @@ impl Aegis {
             .await
     }
 
-    /// Whether this is the first use of what is good until `end_ms`, in milliseconds since 1970, at whatever server.
+    /// Marks a single-use value as used until `end_ms` (Unix time), and returns whether this is its first
+    /// use. The write requires that the key does not exist, so only one request in the cluster can win.
     pub(super) async fn use_once(&self, what: &str, end_ms: u64) -> Result<bool, StoreError> {
         let key = assertion_key(&SecretHash::of(what));
         let record = AssertionRecord { v: VERSION, end_ms };

@@ -1,4 +1,4 @@
-//! Users' attributes: free values that an administrator sets, and that custom claims pass to applications.
+//! User attributes: free-form values that an administrator sets and that custom claims pass to applications.
 
 use hearth_service::error::ApiError;
 use hearth_types::PrincipalId;
@@ -14,7 +14,7 @@ use crate::store::records::VERSION;
 use crate::store::user_records::{Attributes, AttributesRecord, attributes_key};
 use crate::store::{Commit, StoreError};
 
-/// Of one user, as JSON.
+/// Maximum size of one user's attributes, encoded as JSON.
 const MAX_BYTES: usize = 8 << 10;
 
 pub(super) fn check_attributes(attributes: &Attributes) -> Result<(), ApiError> {
@@ -56,9 +56,6 @@ impl Aegis {
     }
 
     /// Gets a user's attributes.
-    ///
-    /// # Errors
-    /// 403, 404.
     pub async fn user_attributes(&self, context: &OpContext, name: &str) -> Result<UserAttributes, ApiError> {
         context.check("iam.user.get", &ResourceRef::Root)?;
         let id = Target::Named(name).user(&self.authorizer().snapshot())?;
@@ -67,10 +64,8 @@ impl Aegis {
         Ok(view)
     }
 
-    /// Replaces a user's attributes.
-    ///
-    /// # Errors
-    /// As a change of the user's name: an application may recognise the user by an attribute.
+    /// Replaces a user's attributes. This needs the same authority as renaming the user, because an
+    /// application may identify the user by an attribute.
     pub async fn set_user_attributes(
         &self,
         context: &OpContext,

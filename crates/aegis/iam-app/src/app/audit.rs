@@ -1,4 +1,5 @@
-//! Reads the audit trail: for people by what they look for, for verifiers as it was written.
+//! Reads and maintains the audit log. Users get filtered pages; verifiers get the records exactly as they
+//! were written.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{PageToken, ProjectId};
@@ -13,11 +14,12 @@ use crate::store::records::AuditRecord;
 use crate::store::{StoreError, Stored};
 use crate::trail::{AuditLimits, DAY_MS};
 
-/// Records that are read at a time when most of them may not fit.
+/// Number of records read at a time for a filtered query, where most may not match.
 const BATCH: usize = crate::archive::BLOCK;
-/// Most records that one request looks at; the next page goes on.
+/// Maximum number of records that one request scans. The next page continues from there.
 const MAX_LOOKED_AT: usize = 5000;
-/// How far the clocks of servers may be apart, in milliseconds: records lie in order of their numbers.
+/// Tolerated clock skew between servers. Records are ordered by sequence number, so their timestamps can be
+/// out of order by this much.
 const CLOCKS_MS: u64 = 600_000;
 const READ: &str = "iam.audit.read";
 
@@ -47,7 +49,8 @@ fn entry(mut record: AuditRecord) -> AuditEntry {
     entry
 }
 
-/// Whether `wanted` is whole segments of the record's target. A DNS name's last dot does not count.
+/// Returns whether `wanted` matches whole path segments of the record's target or resource. The trailing dot
+/// of a DNS name is ignored.
 fn is_about(record: &AuditRecord, wanted: &str) -> bool {
     let segments = |text: &str| format!("/{}/", text.trim_end_matches('.').to_lowercase());
     let named = record.request.iter().map(|request| &request.resource);
@@ -81,25 +84,27 @@ fn view(record: AuditRecord) -> AuditView {
 }
 
 fn fits(query: &AuditFilter, record: &AuditRecord) -> bool {
-    let is = |wanted: &Option<String>, fits: &dyn Fn(&str) -> bool| wanted.as_deref().is_none_or(fits);
+    let passes = |filter: &Option<String>, test: &dyn Fn(&str) -> bool| filter.as_deref().is_none_or(test);
     let is_action = |wanted: &str| match wanted.strip_suffix('*') {
         Some(begin) => record.action.starts_with(begin),
         None => record.action == wanted,
     };
-    is(&query.actor, &|wanted| {
+    passes(&query.actor, &|wanted| {
         record.actor == wanted || record.actor_name == wanted
-    }) && is(&query.action, &is_action)
-        && is(&query.about, &|wanted| {
+    }) && passes(&query.action, &is_action)
+        && passes(&query.about, &|wanted| {
             record.target.contains(wanted) || record.detail.contains(wanted)
         })
-        && is(&query.resource, &|wanted| is_about(record, wanted))
+        && passes(&query.resource, &|wanted| is_about(record, wanted))
         && query.result.is_none_or(|wanted| result_of(record) == wanted)
-        && is(&query.request_id, &|wanted| record.request_id == wanted)
+        && passes(&query.request_id, &|wanted| record.request_id == wanted)
         && query.since_s.is_none_or(|since| record.time_ms / 1000 >= since)
         && query.until_s.is_none_or(|until| record.time_ms / 1000 < until)
 }
 
-/// Whether this record and all before it are older than what is looked for.
+/// Returns whether this record and all earlier ones are older than the query's `since_s`, so that the scan
+/// can stop. An imported legacy record never stops it, because its timestamp is unrelated to its position in
+/// the log.
 fn is_over(query: &AuditFilter, record: &AuditRecord) -> bool {
     let is_old = |since: u64| {
         record
@@ -138,10 +143,11 @@ impl Aegis {
         ))
     }
 
-    /// The changes that fit, newest first. A page may have fewer than `limit` although there are more.
+    /// Returns a page of matching records, newest first. A page may be shorter than `limit` even if more
+    /// follow.
     ///
     /// # Errors
-    /// 403; 400 for a page token of somewhere else.
+    /// 400 for a page token that does not belong to the audit log.
     pub async fn audit(
         &self,
         context: &OpContext,
@@ -193,10 +199,7 @@ impl Aegis {
         }
     }
 
-    /// What the trail is now: its key, the signed checkpoint, and where it begins.
-    ///
-    /// # Errors
-    /// 403.
+    /// Returns the log's public key, its signed checkpoint and its starting position.
     pub async fn audit_state(&self, context: &OpContext) -> Result<AuditState, ApiError> {
         context.check(READ, &ResourceRef::Root)?;
         self.collect_audit_records().await;
@@ -208,10 +211,7 @@ impl Aegis {
         })
     }
 
-    /// The next records from a number on, byte for byte.
-    ///
-    /// # Errors
-    /// 403.
+    /// Returns a batch of records from sequence number `from` on, byte for byte as they were written.
     pub async fn audit_records(&self, context: &OpContext, from: u64) -> Result<AuditRecords, ApiError> {
         context.check(READ, &ResourceRef::Root)?;
         let stored = self.inner.archive.onwards(from).await?;
@@ -225,11 +225,8 @@ impl Aegis {
         Ok(AuditRecords { records })
     }
 
-    /// Takes in records from before there was a trail, moves older ones to FlareDB, and forgets those that are older than is
-    /// wanted. Returns how many it took, moved and forgot.
-    ///
-    /// # Errors
-    /// When the store does not answer.
+    /// Imports legacy records into the log, archives older records in FlareDB, and deletes those past the
+    /// retention period. Returns the total number of records affected.
     pub async fn tend_trail(&self) -> Result<u64, StoreError> {
         let adopted = self.inner.trail.adopt().await?;
         let moved = self.inner.archive.move_out().await?;
@@ -242,13 +239,10 @@ impl Aegis {
     }
 
     /// Expires some of the oldest records if the log is over its limit, and returns how many.
-    ///
-    /// # Errors
-    /// When the store does not answer.
     #[hearth_service::boxed]
     pub async fn trim_audit(&self, limits: AuditLimits) -> Result<u64, StoreError> {
         match self.inner.trail.trim(&self.inner.archive, limits).await {
-            // Another server does it.
+            // Another server is trimming the log.
             Err(StoreError::Conflict) => Ok(0),
             other => other,
         }
@@ -259,11 +253,8 @@ impl Aegis {
         self.inner.trail.shares.maintenance_due.notified().await;
     }
 
-    /// Forgets the oldest records, as far as whole blocks of 256 are older than `before_ms` (milliseconds since 1970).
-    /// Returns how many it forgot.
-    ///
-    /// # Errors
-    /// When the store does not answer.
+    /// Deletes the oldest records, in whole blocks of 256 that are older than `before_ms` (Unix time).
+    /// Returns the number of records deleted.
     pub async fn forget_audit(&self, before_ms: u64) -> Result<u64, StoreError> {
         self.inner.trail.forget(&self.inner.archive, before_ms).await
     }

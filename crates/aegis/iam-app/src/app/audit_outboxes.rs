@@ -1,4 +1,5 @@
-//! Moves records from the services' outboxes to the audit log. Both happen in one transaction, so each arrives once.
+//! Moves records from the services' outboxes to the audit log. One transaction deletes the outbox entry and
+//! appends its records, so each record is logged exactly once.
 
 use hearth_api::audit::{Entry, Event, MAX_ENTRY_EVENTS, OUTBOXES};
 use hearth_service::tasks::chain;
@@ -8,7 +9,7 @@ use crate::store::records::{AuditRecord, RequestFields, VERSION};
 use crate::store::{Commit, StoreError, Stored};
 use crate::trail::{Audited, MAX_BATCH_OPS};
 
-/// Each failed attempt is one in which another server has made progress.
+/// Maximum number of attempts after conflicts. A conflict means that another server has made progress.
 const MAX_ATTEMPTS: usize = 8;
 
 fn record(event: Event, tenant: &str) -> AuditRecord {
@@ -37,7 +38,8 @@ fn record(event: Event, tenant: &str) -> AuditRecord {
     }
 }
 
-/// Verifiers believe the actions `audit.*`, so only Aegis may write them.
+/// Parses an outbox entry; returns `None` if it is invalid. Verifiers trust `audit.*` actions, so only Aegis
+/// may write them.
 fn events(stored: &Stored) -> Option<Vec<Event>> {
     let events = stored
         .read::<Entry>()
@@ -50,7 +52,7 @@ fn events(stored: &Stored) -> Option<Vec<Event>> {
 }
 
 impl Aegis {
-    /// Appends what waits in the outboxes. Returns false if something has to wait longer.
+    /// Appends the pending outbox entries to the log. Returns false if some had to be left for later.
     #[hearth_service::boxed]
     pub async fn collect_audit_records(&self) -> bool {
         let _turn = self.inner.trail.collecting.lock().await;

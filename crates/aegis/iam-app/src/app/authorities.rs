@@ -1,11 +1,12 @@
-//! The certificate authority, and its replacement.
+//! The certificate authority and its rotation.
 //!
 //! ```text
 //!  prepare ──all trust both──> activate ──all hold certificates of the new one──> retire
 //! ```
 //!
-//! Every process says what it trusts and holds (`iam_client::certs`). A step waits for all of them rather than for a time: a machine
-//! that is off would be shut out for ever.
+//! Every process reports which CAs it trusts and which one issued its certificate (`iam_client::certs`). A
+//! step waits for all processes instead of for a fixed time, because a node that is powered off would
+//! otherwise be locked out permanently.
 
 use std::time::SystemTime;
 
@@ -24,17 +25,18 @@ use crate::store::trust_records::{
 };
 
 pub(super) const ROTATE: &str = "iam.authority.rotate";
-/// Stands for the machine of a single-machine cluster.
+/// The node name used in a single-node cluster.
 pub(super) const LOCAL_MACHINE: &str = "local";
-/// What the keys are sealed for.
+/// The purpose label with which CA private keys are sealed.
 pub(super) const CA_KEY: &str = "CA key";
-/// Most processes of one identity on one machine.
+/// Maximum number of processes tracked per identity and node.
 const MAX_PROCESSES: usize = 16;
-/// Most authorities that a process trusts.
+/// Maximum number of CAs that a process can report as trusted.
 const MAX_TRUSTED: usize = 8;
-/// Longest name of a process or an authority, in bytes.
+/// Maximum length of a process or CA name.
 const MAX_NAME: usize = 128;
-/// Most processes that one forced step forgets: a transaction takes 128 operations.
+/// Maximum number of process records that one forced step deletes. A transaction is limited to 128
+/// operations.
 pub(super) const MAX_FORGOTTEN: usize = 100;
 
 pub(super) fn sealed(sealer: &Sealer, authority: &Authority) -> Result<AuthorityRecord, SealError> {
@@ -74,6 +76,8 @@ impl AuthoritiesRecord {
         }
     }
 
+    /// Returns whether the next step would lock the process out: it does not trust the next CA yet, or its
+    /// certificate is not from the signing CA.
     fn would_shut_out(&self, holder: &HolderRecord) -> bool {
         self.next
             .as_ref()
@@ -83,7 +87,8 @@ impl AuthoritiesRecord {
 }
 
 impl Aegis {
-    /// With the revision of its last change.
+    /// Returns the CA record and the revision of its last change. If none is stored, returns the initial CA
+    /// and revision 0.
     pub(super) async fn authorities_record(&self) -> Result<(AuthoritiesRecord, i64), ApiError> {
         if let Some(stored) = self.store().get(AUTHORITIES_KEY).await? {
             return Ok((stored.read()?, stored.mod_revision));
@@ -98,7 +103,7 @@ impl Aegis {
         Ok((AuthoritiesRecord::only(first), 0))
     }
 
-    /// The authority that signs now, and all that count.
+    /// Returns the CA that currently signs, and the bundle of all trusted CAs.
     pub async fn signing_authority(&self) -> Result<(Authority, TrustBundle), ApiError> {
         let (record, _) = self.authorities_record().await?;
         let authority = opened(&self.inner.sealer, &record.signing.cert, &record.signing.key)
@@ -106,7 +111,7 @@ impl Aegis {
         Ok((authority, record.bundle()))
     }
 
-    /// The processes that `lags` selects, except those of removed machines.
+    /// Returns the processes for which `lags` is true, except those on removed nodes.
     pub(super) async fn processes_where(
         &self,
         lags: impl Fn(&HolderRecord) -> bool,
@@ -127,10 +132,7 @@ impl Aegis {
         self.processes_where(|holder| record.would_shut_out(holder)).await
     }
 
-    /// How far the replacement is.
-    ///
-    /// # Errors
-    /// 403.
+    /// Returns the state of the CA rotation, with the processes that block its next step.
     pub async fn authorities(&self, context: &OpContext) -> Result<Authorities, ApiError> {
         context.check("iam.authority.get", &ResourceRef::Root)?;
         let (record, _) = self.authorities_record().await?;
@@ -140,10 +142,10 @@ impl Aegis {
         })
     }
 
-    /// Takes the next step.
+    /// Performs the next rotation step.
     ///
     /// # Errors
-    /// 403; 412 for a step out of its order, and while processes are behind.
+    /// 412 if the step is out of order, or if processes are lagging and the step is not forced.
     pub async fn change_authority(
         &self,
         context: &OpContext,
@@ -159,7 +161,8 @@ impl Aegis {
         .await
     }
 
-    /// Takes a step from the record at this revision, in one transaction with `commit`.
+    /// Applies a rotation step to `record`, in one transaction with `commit`. The transaction fails if the
+    /// record has changed since the given revision, so two servers cannot both take the step.
     pub(super) async fn step_authority(
         &self,
         (mut record, at): (AuthoritiesRecord, i64),
@@ -211,7 +214,8 @@ impl Aegis {
         Ok(sealed(&self.inner.sealer, &authority)?)
     }
 
-    /// Notes what a process says of its certificates, and tells it which authorities count.
+    /// Records a process's report about its certificate and trusted CAs, and returns the current trust
+    /// bundle.
     ///
     /// # Errors
     /// 403 for callers without a certificate, 400 for too many or too long names.

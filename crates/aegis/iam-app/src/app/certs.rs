@@ -1,5 +1,5 @@
-//! The authority: new certificates for identities that show their current one, the first ones of machines that
-//! Kindling lets in, and those of databases' clients.
+//! Certificate issuance: renewals for workloads that present their current certificate, initial certificates
+//! for nodes that Kindling admits, and client certificates for databases.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, SystemTime};
@@ -20,9 +20,9 @@ use super::rotation::AEGIS;
 use super::{Acting, Aegis, Revised, invalid, now_ms};
 use crate::store::Commit;
 
-/// Longest signing request, in bytes.
+/// Maximum size of a certificate signing request.
 const MAX_CSR: usize = 8192;
-/// Most days that the certificate of a database's client lives.
+/// Maximum lifetime of a database client certificate.
 const MAX_DAYS: u32 = 365;
 const API_PROXY: &str = "service/api";
 const LOCAL_NAME: &str = "localhost";
@@ -33,11 +33,11 @@ fn invalid_csr(error: PkiError) -> ApiError {
 }
 
 impl Aegis {
-    /// A new certificate for exactly the identity that asks, which must have shown its certificate. Of the request only
-    /// the key is used; every name comes from the verified certificate, except the API proxy's public name.
+    /// Renews the certificate with which the caller authenticated. Only the key is taken from the CSR; every
+    /// name comes from the verified certificate, except the API proxy's public name.
     ///
     /// # Errors
-    /// 403 for callers without a certificate, 400 for a request that is none.
+    /// 403 for callers without a certificate, 400 for an invalid CSR.
     pub async fn renew_certificate(
         &self,
         context: &OpContext,
@@ -69,11 +69,11 @@ impl Aegis {
         .await
     }
 
-    /// The first certificate of a process on a machine that joins. Kindling decides which machines may; an operator's
-    /// identity is never given out.
+    /// Issues the first certificate of a process on a joining node. Kindling decides which nodes may join.
+    /// Operator certificates are never issued this way.
     ///
     /// # Errors
-    /// 403 for everybody but Kindling, 400 for a request that is none.
+    /// 403 for any caller other than Kindling, 400 for an invalid request.
     pub async fn issue_certificate(
         &self,
         context: &OpContext,
@@ -105,7 +105,7 @@ impl Aegis {
             ips: vec![LOCAL_ADDRESS, request.address],
         };
         if workload.to_string() == AEGIS {
-            // With this certificate, the machine fetches the seal key.
+            // This certificate lets the node fetch the seal key.
             self.note_key_holder(machine.as_str()).await?;
         }
         let incarnation = self.settings().incarnation.as_ref();
@@ -123,11 +123,12 @@ impl Aegis {
         .await
     }
 
-    /// The certificate of a database's client. It names no host, so it passes for no server; and it is no workload's, so it opens no
-    /// other service and cannot renew itself.
+    /// Issues a database client certificate. It contains no host name, so it cannot impersonate a server. It
+    /// has no workload identity, so other services reject it and it cannot be renewed.
     ///
     /// # Errors
-    /// 401 with an ordinary token, 403 unless the caller may read and write keys there under no condition, 404, 400.
+    /// 401 for an ordinary access token; 403 unless the caller may unconditionally read and write keys in the
+    /// scope.
     pub async fn create_database_certificate(
         &self,
         context: &OpContext,
@@ -153,6 +154,7 @@ impl Aegis {
             )));
         }
         let mut life_s = u64::from(new.days) * 24 * 3600;
+        // A certificate must not outlive the API key that requested it.
         if let Some(end_s) = context.actor().api_key().and(context.actor().expires_s()) {
             life_s = life_s.min(end_s.saturating_sub(now_ms() / 1000));
         }
@@ -197,7 +199,7 @@ impl Aegis {
         let certificate = authority
             .sign_csr(csr, &request, SystemTime::now())
             .map_err(invalid_csr)?;
-        // The record comes first: no certificate leaves without one.
+        // Commit the audit record first, so that no certificate is returned without one.
         let by = Acting::of(context);
         let commit = Commit::default().audit(&by, action, &format!("workload/{path}"), &detail);
         let revision = self.commit(commit).await?;

@@ -1,4 +1,7 @@
-//! Changes as values: judged by the two gates of `iam-authz`, written as records.
+//! Authorizes policy changes and converts them to store writes.
+//!
+//! A [`Change`] must pass two checks of `iam-authz`: the caller has the permissions that the change requires,
+//! and the change grants no permission that the caller lacks.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_authz::{
@@ -16,8 +19,9 @@ use serde::Serialize;
 use super::paths::place_path;
 use crate::store::Commit;
 
-/// Refuses a change that takes permissions which the caller does not have, or that gives anybody what the caller does
-/// not hold. `denied` says how a denial reads: an invisible place must look like one that does not exist.
+/// Refuses a change that requires permissions which the caller lacks, exceeds an organisation's limits, or
+/// grants a permission that the caller does not hold. `denied` converts a denial to an error, so that a scope
+/// which the caller cannot see looks like one that does not exist.
 pub(super) fn judge(
     context: &OpContext,
     snapshot: &Snapshot,
@@ -38,14 +42,16 @@ fn asker(context: &OpContext) -> Asker<'_> {
     }
 }
 
-/// The second gate alone: nobody gives what they do not hold.
+/// Runs only the escalation check: the caller cannot grant a permission that it does not hold.
 pub(super) fn refuse_gain(context: &OpContext, snapshot: &Snapshot, change: &Change) -> Result<(), ApiError> {
     no_gain(snapshot.world(), &asker(context), change).map_err(|refusal| refused(snapshot, &refusal))
 }
 
-/// Refuses when `subject` holds anything, directly or through groups, that the caller does not: for acts that let somebody
-/// act as the subject. An API key or a narrowed token is refused for its own holder. Whoever has found one would get a
-/// credential out of it that lives on when it is revoked.
+/// Guards operations that let the caller act as `subject`. Refuses if the subject holds any permission,
+/// directly or through groups, that the caller lacks.
+///
+/// An API key or restricted token is refused even for its own principal. Otherwise a leaked one could be used
+/// to create a credential that survives its revocation.
 pub(super) fn refuse_acting_as(
     context: &OpContext,
     snapshot: &Snapshot,
@@ -61,7 +67,8 @@ pub(super) fn refuse_acting_as(
     refuse_ordinary_token(context)
 }
 
-/// Refuses a credential that would free the caller of a condition or a guard-rail on one of these permissions.
+/// Requires the caller to hold these permissions unconditionally. Otherwise a new credential would let the
+/// caller bypass a condition or deny policy.
 pub(super) fn refuse_unless_held(
     context: &OpContext,
     snapshot: &Snapshot,
@@ -75,8 +82,8 @@ pub(super) fn refuse_unless_held(
         .map_err(|refusal| refused(snapshot, &refusal))
 }
 
-/// Refuses an access token that other servers see, too, for acts that make a credential: of a token that was stolen there,
-/// nothing is left when it expires.
+/// Refuses an ordinary access token for operations that create a credential. Other servers also receive such
+/// tokens, and one that is stolen there must be worthless once it expires.
 pub(super) fn refuse_ordinary_token(context: &OpContext) -> Result<(), ApiError> {
     if context.actor().can_make_credentials() {
         return Ok(());
@@ -155,7 +162,8 @@ fn deny_record(deny: &Deny) -> DenyRecord {
         actions: deny.actions.clone(),
         subjects: deny.subjects.clone(),
         except: deny.except.clone(),
-        // A condition is a plain struct: writing it as JSON cannot fail. If it did, nothing would lift the guard-rail.
+        // A condition is a plain struct, so serializing it cannot fail. If it did, the deny policy would
+        // apply without an exemption.
         unless: deny
             .unless
             .as_ref()
@@ -200,7 +208,8 @@ pub(super) fn binding_record(binding: &Binding) -> BindingRecord {
 }
 
 impl Commit {
-    /// A record of the policy from what it was to what it becomes.
+    /// Adds the write that changes a policy record from `old` to `new`. `None` means that the record is
+    /// absent.
     fn turn<T, R: Serialize>(
         self,
         key: String,
@@ -211,7 +220,7 @@ impl Commit {
         self.replace(key, old.map(record).as_ref(), new.map(record).as_ref())
     }
 
-    /// Adds what the change writes. `world` is the one before it.
+    /// Adds the writes for `change`. `world` is the state before the change.
     pub(super) fn change(self, world: &World, change: &Change) -> Self {
         match change {
             Change::PutPrincipal(id, one) => self.turn(

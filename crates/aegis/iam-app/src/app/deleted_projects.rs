@@ -24,7 +24,7 @@ use crate::store::{Commit, StoreError};
 pub(super) struct Tombstone {
     name: Name,
     record: DeletedProjectRecord,
-    /// 0 if it is not stored.
+    /// The record's revision, or 0 if it is not stored.
     revision: i64,
 }
 
@@ -33,7 +33,7 @@ pub(super) fn tombstone_key(name: &Name, id: ProjectId) -> String {
 }
 
 impl Tombstone {
-    /// For a purged project whose resources a restore of Chainfire has brought back.
+    /// Creates a stand-in for a purged project whose resources were brought back by a Chainfire restore.
     fn unrecorded(id: ProjectId) -> Self {
         let organisation = OrganisationId::from_uuid(Uuid::nil());
         let record = DeletedProjectRecord {
@@ -64,6 +64,8 @@ impl Tombstone {
         tombstone_key(&self.name, self.record.id)
     }
 
+    /// Starts a commit that succeeds only if the tombstone is unchanged and the project has not been
+    /// restored. This keeps a restore and a purge from both succeeding.
     fn unchanged(&self) -> Commit {
         Commit::default()
             .guard(self.key(), self.revision)
@@ -130,7 +132,7 @@ fn restorable_bindings(
 }
 
 impl Aegis {
-    /// Oldest first.
+    /// Returns all tombstones, oldest first.
     pub(super) async fn tombstones(&self) -> Result<Vec<Tombstone>, StoreError> {
         let mut all = Vec::new();
         for stored in self.store().list(DELETED_PROJECTS).await? {
@@ -146,7 +148,7 @@ impl Aegis {
         Ok(all)
     }
 
-    /// The deleted project with this ID, or the last one with this name.
+    /// Finds the deleted project with this ID, or the most recently deleted one with this name.
     async fn tombstone(&self, project: &str) -> Result<Tombstone, ApiError> {
         let id = project.parse::<ProjectId>().ok();
         let found = self
@@ -169,8 +171,10 @@ impl Aegis {
         }
     }
 
+    /// Lists the deleted projects, each with its resources from `stranded`.
     async fn with_resources(&self, mut stranded: Inventory) -> Result<Vec<DeletedProject>, ApiError> {
-        // A service takes a project that it has not heard of yet for deleted.
+        // A service reports a project as deleted if its snapshot does not contain it yet, so filter against
+        // an up-to-date snapshot.
         self.catch_up().await?;
         stranded.retain(|id, resources| {
             resources.retain(|resource| resource.used != Some(0));
@@ -193,10 +197,10 @@ impl Aegis {
         Ok(all)
     }
 
-    /// The deleted projects, with the resources that they still own.
+    /// Lists the deleted projects, with the resources that they still own.
     ///
     /// # Errors
-    /// 403; 503 if a service does not respond.
+    /// 503 if a service does not respond.
     #[hearth_service::boxed]
     pub async fn deleted_projects(&self, context: &OpContext) -> Result<Vec<DeletedProject>, ApiError> {
         context.check("iam.project.list", &ResourceRef::Root)?;
@@ -204,16 +208,14 @@ impl Aegis {
             .await
     }
 
-    /// For the monitor: the deleted projects that own resources in a service that responds.
-    ///
-    /// # Errors
-    /// 403, 503.
+    /// Lists, for the monitor, the deleted projects that still own resources. Services that do not respond
+    /// are skipped.
     #[hearth_service::boxed]
     pub async fn stranded_projects(&self, context: &OpContext) -> Result<Vec<DeletedProject>, ApiError> {
         if !context.actor().is_service("monitor") {
             context.check("cluster.health.get", &ResourceRef::Root)?;
         }
-        // Without a quorum, fail at once.
+        // Fail fast if there is no quorum.
         self.authorizer().can_decide("iam.project.delete")?;
         if self
             .store()
@@ -230,7 +232,8 @@ impl Aegis {
         Ok(all)
     }
 
-    /// If a deleted project had this name, waits until no service has anything under it, and returns true.
+    /// If a deleted project had this name, waits until no service stores anything under the name, and returns
+    /// true.
     pub(super) async fn free_name(&self, name: &Name) -> Result<bool, ApiError> {
         if self
             .store()
@@ -252,10 +255,10 @@ impl Aegis {
             })
     }
 
-    /// Restores the deleted project with this ID, or the last one with this name.
+    /// Restores the deleted project with this ID, or the most recently deleted one with this name.
     ///
     /// # Errors
-    /// As every change; 403 without `iam.project.create` on the root scope, 404, 409 if the name is in use.
+    /// 403 without `iam.project.create` on the root scope, 409 if the name is in use.
     #[hearth_service::boxed]
     pub async fn restore_project(
         &self,
@@ -275,7 +278,8 @@ impl Aegis {
                     .hint(format!("finish that with `hearth project purge {id}`")),
             );
         }
-        // Only the tombstone says who owns what is still stored under the old name.
+        // Only the tombstone links data stored under the old name to this project, so the services must have
+        // caught up before it is deleted.
         self.sync_project_names().await?;
         self.remove_dangling_bindings(context, id).await?;
         let plan = |snapshot: &Snapshot| {
@@ -310,6 +314,7 @@ impl Aegis {
                 .change(world, &change)
                 .delete(tombstone.key())
                 .delete(closed_key(id));
+            // Transactions are limited in size, so the remaining bindings are restored in later batches.
             let (first, rest) = bindings.split_at(bindings.len().min(MAX_BINDINGS_GONE));
             Ok(Plan {
                 value: (value, rest.to_vec()),
@@ -347,10 +352,13 @@ impl Aegis {
         Ok(Revised { value, revision })
     }
 
-    /// Destroys everything that was kept for restoring an empty deleted project.
+    /// Destroys everything that was retained for restoring an empty deleted project.
+    ///
+    /// The tombstone is marked `purging` before any service deletes data, and is removed last. An interrupted
+    /// purge can therefore be repeated, and a partly purged project cannot be restored.
     ///
     /// # Errors
-    /// As every change; 412 if it still has resources.
+    /// 412 if the project still has resources.
     #[hearth_service::boxed]
     pub async fn purge_project(&self, context: &OpContext, id: &str) -> Result<Revised<()>, ApiError> {
         context.check("iam.project.delete", &ResourceRef::Root)?;

@@ -23,37 +23,30 @@ use crate::store::openid_records::ClientDeviceRecord;
 use crate::store::records::{DeviceRecord, DeviceState, UserCodeRecord, VERSION, device_key, user_code_key};
 use crate::store::{Commit, StoreError, Stored};
 
-/// Under this name, wrong user codes are counted for an address.
+/// The pseudo user name under which the limiter counts an address's wrong user codes.
 const LIMITED: &str = "(user-code)";
 
-/// What the person says.
+/// The user's response to a device request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Decision {
-    /// Let the device in.
     Approve,
-    /// Do not.
     Deny,
 }
 
-/// Why a poll gives no tokens.
+/// The reasons why a device request or poll fails.
 #[derive(Debug, thiserror::Error)]
 pub enum DeviceError {
-    /// Nobody has decided yet.
     #[error("the user has not approved the request yet")]
     Pending,
-    /// Polled too fast.
     #[error("polling too fast")]
     SlowDown,
-    /// The person refused.
     #[error("the user denied the request")]
     Denied,
-    /// The code is unknown, used, or too old.
+    /// The device code is unknown, already used or expired.
     #[error("the device code has expired; start again")]
     Expired,
-    /// The client may not use this flow.
     #[error("the device flow is turned off for this client")]
     Disabled,
-    /// Something else.
     #[error(transparent)]
     Api(#[from] ApiError),
 }
@@ -69,7 +62,8 @@ impl From<StoreError> for DeviceError {
 pub struct DeviceSummary {
     /// The client's name.
     pub client: String,
-    /// What an OAuth client requests. `None` for the CLI, which gets all of the user's permissions.
+    /// The scopes that an OAuth client requests. `None` for the CLI, which gets all of the user's
+    /// permissions.
     pub scopes: Option<Scopes>,
     /// The device's address, if it is known.
     pub address: Option<String>,
@@ -115,7 +109,7 @@ impl Aegis {
     /// Starts a device request of the CLI.
     ///
     /// # Errors
-    /// When the address starts too many, or the store is unavailable.
+    /// 429 if the client address has started too many requests.
     pub async fn device_begin(
         &self,
         max_age_s: Option<u64>,
@@ -151,7 +145,8 @@ impl Aegis {
             v: VERSION,
             device: new.secret.handle().to_owned(),
         };
-        // The guard on the user code makes a collision a conflict instead of a mix-up.
+        // Require that the user code is unused, so that a collision fails instead of pointing to the wrong
+        // request.
         self.store()
             .commit(commit.guard(&key, 0).put(&key, &lookup))
             .await?;
@@ -167,7 +162,7 @@ impl Aegis {
     }
 
     pub(super) fn pace_poll(&self, device_code: &Secret) -> Result<(), DeviceError> {
-        // A little slack: the network may deliver two polls closer together than they were sent.
+        // Allow some slack, because the network may deliver two polls closer together than they were sent.
         let interval = Duration::from_secs(POLL_INTERVAL_S).mul_f32(0.8);
         if self
             .inner
@@ -179,10 +174,8 @@ impl Aegis {
         Ok(())
     }
 
-    /// One poll of the device.
-    ///
-    /// # Errors
-    /// [`DeviceError`].
+    /// Handles a device's poll, and returns tokens once the user has approved. The request is deleted in the
+    /// transaction that creates the session, so a device code can be redeemed only once.
     pub async fn device_poll(
         &self,
         device_code: &str,
@@ -241,11 +234,11 @@ impl Aegis {
         }
     }
 
-    /// The decision of the person who is signed in.
+    /// Records the signed-in user's decision on a device request.
     ///
     /// # Errors
-    /// 404 for an unknown or old code, 429 after too many of them from the same address, 401 when the program asks for a
-    /// sign-in that is more recent than the browser's.
+    /// 404 for an unknown or expired code, 429 after too many of them from the same address, 401 if the
+    /// client requires a more recent sign-in than the browser's.
     pub async fn device_decide(
         &self,
         typed_code: &str,

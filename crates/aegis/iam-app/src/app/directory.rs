@@ -23,9 +23,9 @@ use super::{Aegis, Revised, invalid, now_ms, quotas, random};
 use crate::store::Commit;
 use crate::store::records::{AccountSecretRecord, VERSION, account_keys_key, account_secrets};
 
-/// Most secrets of one service account, so that old ones are taken away.
+/// Maximum number of secrets per service account, so that old ones do not pile up.
 const MAX_SECRETS: usize = 10;
-/// Most bindings that go with their principal in one transaction (which takes at most 128 operations).
+/// Maximum number of role bindings created or deleted in one transaction, which is limited to 128 operations.
 pub(super) const MAX_BINDINGS_GONE: usize = 100;
 
 /// The permissions to read a user and a service account.
@@ -55,7 +55,7 @@ pub(super) fn project_view(snapshot: &Snapshot, id: ProjectId, project: &Project
     }
 }
 
-/// Deletes the bindings of a principal along with it.
+/// Adds the deletion of all of the subject's role bindings to `commit`.
 pub(super) fn without_bindings(
     mut commit: Commit,
     snapshot: &Snapshot,
@@ -79,7 +79,7 @@ pub(super) fn without_bindings(
 }
 
 impl Aegis {
-    /// The organisations that the caller may see.
+    /// Lists the organisations that the caller may see.
     #[must_use]
     pub fn organisations(&self, context: &OpContext) -> Vec<OrganisationView> {
         let snapshot = self.authorizer().snapshot();
@@ -99,10 +99,7 @@ impl Aegis {
             .collect()
     }
 
-    /// Adds an organisation.
-    ///
-    /// # Errors
-    /// As every change: 403, 409, 503.
+    /// Creates an organisation.
     pub async fn create_organisation(
         &self,
         context: &OpContext,
@@ -139,7 +136,7 @@ impl Aegis {
         Some(project_view(snapshot, project.id, found))
     }
 
-    /// The projects that the caller may see.
+    /// Lists the projects that the caller may see.
     #[must_use]
     pub fn projects(&self, context: &OpContext) -> Vec<ProjectView> {
         let snapshot = self.authorizer().snapshot();
@@ -150,29 +147,28 @@ impl Aegis {
             .collect()
     }
 
-    /// One project.
-    ///
-    /// # Errors
-    /// 404.
+    /// Gets a project by name.
     pub fn project(&self, context: &OpContext, name: &str) -> Result<ProjectView, ApiError> {
         let (project, _) = self.checked_project(context, "iam.project.get", name)?;
         Self::view_of(&self.authorizer().snapshot(), &project).ok_or_else(|| no_such("project", name))
     }
 
+    /// Resolves a project name and checks that the caller may perform `action` on the project.
     pub(super) fn checked_project(
         &self,
         context: &OpContext,
         action: &'static str,
         name: &str,
     ) -> Result<(ProjectRef, iam_client::Allowed), ApiError> {
-        // A text that is no name names no project.
+        // An invalid name is reported like a project that does not exist.
         let name: Name = name.parse().map_err(|_| no_such("project", name))?;
         let (project, allowed) = self.authorizer().check_project(context.actor(), action, &name)?;
         context.note(&allowed);
         Ok((project, allowed))
     }
 
-    /// The user or service account at a path, if the caller may do that to it.
+    /// Resolves the user or service account at `path`, and checks that the caller may perform the action
+    /// given for that kind of principal.
     pub(super) fn checked_principal(
         &self,
         context: &OpContext,
@@ -198,10 +194,7 @@ impl Aegis {
         found.ok_or_else(|| no_such("subject", path))
     }
 
-    /// Adds a project to an organisation.
-    ///
-    /// # Errors
-    /// As every change.
+    /// Creates a project in an organisation.
     pub async fn create_project(
         &self,
         context: &OpContext,
@@ -244,7 +237,7 @@ impl Aegis {
                 detail: new.name.to_string(),
             })
         };
-        // Only a request that would succeed reaches the other services.
+        // Try the plan first, so that only a request that would succeed reaches the other services.
         self.catch_up().await?;
         plan(&self.authorizer().snapshot())?;
         let is_reused = self.free_name(&new.name).await?;
@@ -255,10 +248,7 @@ impl Aegis {
         Ok(created)
     }
 
-    /// The service accounts of a project.
-    ///
-    /// # Errors
-    /// 403, 404.
+    /// Lists the service accounts of a project.
     pub fn service_accounts(
         &self,
         context: &OpContext,
@@ -279,10 +269,7 @@ impl Aegis {
         Ok(accounts.map(view).collect())
     }
 
-    /// Adds a service account.
-    ///
-    /// # Errors
-    /// As every change.
+    /// Creates a service account.
     pub async fn create_service_account(
         &self,
         context: &OpContext,
@@ -327,17 +314,15 @@ impl Aegis {
         .await
     }
 
-    /// Removes a service account with its secrets, API keys and bindings.
-    ///
-    /// # Errors
-    /// As every change.
+    /// Deletes a service account with its secrets, API keys and bindings.
     pub async fn delete_service_account(
         &self,
         context: &OpContext,
         project: &str,
         name: &str,
     ) -> Result<Revised<()>, ApiError> {
-        // Which secrets there are is read before; one that is made meanwhile belongs to nobody and opens nothing.
+        // The secrets are listed outside the transaction. A secret that is created in between is left behind,
+        // but it is useless without its account.
         let (found, _) = self.checked_project(context, "iam.serviceaccount.delete", project)?;
         let id = find_account(&self.authorizer().snapshot(), found.name.as_str(), name).map(|(id, _)| id);
         let id = id.ok_or_else(|| no_such("service account", name))?;
@@ -369,11 +354,8 @@ impl Aegis {
         .await
     }
 
-    /// Makes a secret of a service account. Whoever has it acts as the account, so its maker must hold everything that
-    /// the account holds.
-    ///
-    /// # Errors
-    /// As every change.
+    /// Creates a secret for a service account. Its holder can act as the account, so the caller must hold
+    /// every permission that the account holds.
     pub async fn create_secret(
         &self,
         context: &OpContext,

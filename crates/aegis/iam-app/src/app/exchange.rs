@@ -1,6 +1,7 @@
-//! Token exchange (RFC 8693): a short-lived access token for a token or an API key, for as much or for less.
+//! Token exchange (RFC 8693): trades an access token or API key for a short-lived access token.
 //!
-//! The new one acts in the same name, ends no later than the old one, and can be narrowed but never widened.
+//! The new token has the same subject and expires no later than the original. Its permissions can be
+//! narrower, but never wider.
 
 use std::time::{Instant, SystemTime};
 
@@ -11,14 +12,14 @@ use iam_client::{AuthnError, DEFAULT_AUDIENCE, OpContext};
 use super::session::SessionError;
 use super::{Aegis, Caller};
 
-/// What a program asks for.
+/// A token exchange request.
 #[derive(Clone, Copy)]
 pub struct Exchange<'a> {
     /// An access token of the cluster, or an API key.
     pub subject_token: &'a str,
-    /// For whom the new one is meant; the cluster when absent.
+    /// The audience of the new token; defaults to the cluster.
     pub audience: Option<&'a str>,
-    /// `ROLE@PLACE`; as much as the old one when absent.
+    /// A restriction of the form `ROLE@SCOPE`; by default the new token has the original's permissions.
     pub scope: Option<&'a str>,
 }
 
@@ -34,8 +35,8 @@ impl Aegis {
     /// Exchanges a token.
     ///
     /// # Errors
-    /// [`SessionError::Subject`] for a token that is not valid, [`SessionError::Target`] and [`SessionError::Scope`] for
-    /// what it cannot become.
+    /// [`SessionError::Subject`] for an invalid subject token; [`SessionError::Target`] or
+    /// [`SessionError::Scope`] if the requested audience or scope cannot be granted.
     pub fn exchange(&self, request: &Exchange<'_>, caller: &Caller) -> Result<TokenResponse, SessionError> {
         if request
             .audience

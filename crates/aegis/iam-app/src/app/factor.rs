@@ -1,7 +1,8 @@
-//! The second factor: codes of an authenticator app, and recovery codes for when it is gone.
+//! TOTP as a second factor, with recovery codes for users who have lost their authenticator app.
 //!
-//! Every try is one guarded transaction on the person's record, right or wrong. So a code works once in the whole cluster,
-//! and whoever guesses at many servers at the same time is slowed down as if it were one.
+//! Every attempt, right or wrong, is one compare-and-swap on the user's record. A code therefore works only
+//! once in the whole cluster, and guessing at many servers in parallel is throttled as if there were one
+//! server.
 
 use chainfire_client::Retry;
 use hearth_service::error::{ApiError, ErrorKind};
@@ -18,21 +19,21 @@ use super::{Acting, Aegis, Caller, now_ms, random};
 use crate::store::records::{FactorRecord, VERSION, factor_key};
 use crate::store::{Commit, StoreError, Stored};
 
-/// Wrong codes before the person must wait.
+/// Number of wrong codes after which the user must wait.
 const FREE_FAILURES: u32 = 5;
-/// The first wait, in milliseconds; it doubles with each further wrong code.
+/// The initial lockout time, which doubles with each further wrong code.
 const FIRST_WAIT_MS: u64 = 30_000;
-/// The longest one is this many doublings: half an hour.
+/// Caps the lockout time at about half an hour.
 const MAX_DOUBLINGS: u32 = 6;
-/// Tries against others that try for the same person at the same moment.
+/// Maximum number of attempts when concurrent requests conflict on the same user's record.
 const MAX_TRIES: u32 = 4;
 
-/// What to enter into an authenticator app.
+/// The data that a user enters into an authenticator app.
 #[derive(Clone)]
 pub struct NewFactor {
-    /// The key, for typing.
+    /// The key in base32, for manual entry.
     pub key: String,
-    /// The key with names, for a picture.
+    /// The `otpauth` URI with the key, issuer and account name, for a QR code.
     pub address: String,
 }
 
@@ -50,7 +51,7 @@ fn wrong_code() -> ApiError {
     .hint("wait for the next one, or use a recovery code")
 }
 
-/// Whether the code fits, and takes it out of what fits next time.
+/// Returns whether the TOTP or recovery code is valid, and if so marks it as used in `record`.
 fn use_up(record: &mut FactorRecord, typed: &str) -> bool {
     let parameters = record.parameters.unwrap_or_default();
     let now_s = now_ms() / 1000;
@@ -76,10 +77,7 @@ impl Aegis {
         Ok(Some((stored, record)))
     }
 
-    /// Whether the person must show a second factor.
-    ///
-    /// # Errors
-    /// When the store does not answer.
+    /// Returns whether the user has a confirmed authenticator app.
     pub async fn has_factor(&self, person: PrincipalId) -> Result<bool, ApiError> {
         Ok(self
             .factor(person)
@@ -87,7 +85,7 @@ impl Aegis {
             .is_some_and(|(_, record)| record.confirmed))
     }
 
-    /// Checks a code of a person whose password was right.
+    /// Verifies the second-factor code of a user whose password was correct.
     pub(super) async fn check_factor(
         &self,
         person: PrincipalId,
@@ -130,10 +128,11 @@ impl Aegis {
         Err(StoreError::Conflict.into())
     }
 
-    /// Begins to set up the factor. It counts only once a code was shown.
+    /// Starts setting up an authenticator app. The factor becomes active only after the user confirms it with
+    /// a code.
     ///
     /// # Errors
-    /// 401 for a wrong password, 412 when there is one already.
+    /// 401 for a wrong password, 412 if an app is already set up.
     pub async fn begin_factor(
         &self,
         browser: &Browser,
@@ -149,10 +148,8 @@ impl Aegis {
         Ok(self.has_factor(user).await? || !self.passkeys(user).await?.is_empty())
     }
 
-    /// Begins to set up an app during a sign-in. `None` if the user has a second factor, which must be shown instead.
-    ///
-    /// # Errors
-    /// When the store is unavailable.
+    /// Starts setting up an authenticator app during a sign-in. Returns `None` if the user already has a
+    /// second factor and must present that instead.
     pub async fn begin_enrolment(&self, half: &Browser) -> Result<Option<NewFactor>, ApiError> {
         if self.has_any_factor(half.principal).await? {
             return Ok(None);
@@ -160,7 +157,8 @@ impl Aegis {
         self.new_factor(half).await.map(Some)
     }
 
-    /// Turns that app on and completes the sign-in. Returns the session and the recovery codes.
+    /// Activates the app from [`Self::begin_enrolment`] and completes the sign-in. Returns the session and
+    /// the recovery codes.
     ///
     /// # Errors
     /// 401 for a wrong code, 412 if the user has a second factor.
@@ -170,7 +168,7 @@ impl Aegis {
         typed: &str,
         caller: &Caller,
     ) -> Result<(Browser, Vec<String>), ApiError> {
-        // The password alone must not add a factor beside a passkey.
+        // The password alone must not be enough to add a factor to an account that has a passkey.
         if self.has_any_factor(half.principal).await? {
             return Err(ApiError::new(
                 ErrorKind::FailedPrecondition,
@@ -186,10 +184,7 @@ impl Aegis {
         ))
     }
 
-    /// The factor that is being set up, if `key` is its key.
-    ///
-    /// # Errors
-    /// When the store is unavailable.
+    /// Returns the factor that is being set up, if `key` is its key.
     pub async fn pending_factor(&self, browser: &Browser, key: &str) -> Result<Option<NewFactor>, ApiError> {
         let pending = self
             .factor(browser.principal)
@@ -200,7 +195,7 @@ impl Aegis {
     }
 
     fn factor_to_scan(&self, browser: &Browser, key: &[u8]) -> NewFactor {
-        // A colon separates the issuer from the account in the address.
+        // In the URI, a colon separates the issuer from the account.
         let issuer = self.branding().name.replace(':', "");
         NewFactor {
             key: totp::base32(key),
@@ -228,8 +223,8 @@ impl Aegis {
         Ok(self.factor_to_scan(browser, &key))
     }
 
-    /// Turns the factor on, with a first code as the proof that the app has the key. Returns the recovery codes, which
-    /// are shown this once.
+    /// Activates the factor once a first code proves that the app has the key. Returns the recovery codes,
+    /// which cannot be retrieved later.
     ///
     /// # Errors
     /// 401 for a wrong code.
@@ -289,10 +284,10 @@ impl Aegis {
         Ok(())
     }
 
-    /// Takes away the factor and the passkeys of a user who has lost them. The password stays.
+    /// Removes the authenticator app and the passkeys of a user who has lost them. The password is unchanged.
     ///
     /// # Errors
-    /// 403 without `iam.user.update`, or for a user who holds what the caller does not; 404.
+    /// 403 without `iam.user.update`, or if the user holds a permission that the caller lacks.
     pub async fn reset_factor(&self, context: &OpContext, name: &str) -> Result<(), ApiError> {
         context.check("iam.user.update", &ResourceRef::Root)?;
         let snapshot = self.authorizer().snapshot();

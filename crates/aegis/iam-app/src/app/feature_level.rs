@@ -1,8 +1,8 @@
-//! Raises the cluster's feature level once every process runs a build that has it.
+//! Raises the cluster's feature level once every process runs a build that supports it.
 //!
-//! Each process reports its build's level among the names of the CAs that it trusts. That list is the one part of the
-//! report that an Aegis of the previous release also stores and replaces. A field of its own would keep its value on a
-//! machine that has rolled back, and the upgrade could then be finalized without that machine.
+//! Each process reports its build's level as an entry in its list of trusted CA names. That list is the only
+//! part of the report that the previous release of Aegis also stores and overwrites. A separate field would
+//! keep its value after a node is rolled back, and the upgrade could then be finalized without that node.
 
 use feature_tables::FeatureLevel;
 use hearth_service::error::{ApiError, ErrorKind};
@@ -15,7 +15,7 @@ use crate::store::trust_records::{HOLDERS, HolderRecord};
 use crate::store::{Commit, Store, StoreError};
 
 const FINALIZE: &str = "vmc.node.update";
-/// Maximum number of processes named in a refusal.
+/// Maximum number of processes listed in an error message.
 const MAX_NAMED: usize = 10;
 
 pub(super) struct StoredLevel {
@@ -39,19 +39,16 @@ fn is_outdated(process: &HolderRecord) -> bool {
 }
 
 impl Aegis {
-    /// The progress of an upgrade. Services may read it for health checks.
-    ///
-    /// # Errors
-    /// 403.
+    /// Returns the progress of an upgrade. Services may read it for health checks.
     pub async fn feature_level(&self, context: &OpContext) -> Result<FeatureLevelStatus, ApiError> {
         check_unless_service(context, "vmc.node.list")?;
         self.feature_level_status().await
     }
 
-    /// Raises the level to this build's. Repeating the request changes nothing.
+    /// Raises the cluster's level to that of this build. The request is idempotent.
     ///
     /// # Errors
-    /// 403; 412 while a process is outdated.
+    /// 412 while a process is outdated, unless the request is forced.
     pub async fn finalize_upgrade(
         &self,
         context: &OpContext,

@@ -1,7 +1,8 @@
-//! The grants behind database certificates: who obtained them, with which credential, for which project.
+//! Grants behind database certificates. A grant records who obtained a certificate, with which credential,
+//! and for which project.
 //!
-//! FlareDB's stores do not read the policy, so every Aegis server tells those on its node which grants no longer hold
-//! (`hearth_service::grants`). All certificates of one credential and project share a grant.
+//! FlareDB's stores do not read the policy, so every Aegis server tells the stores on its node which grants
+//! are revoked (`hearth_service::grants`). All certificates of one credential and project share a grant.
 
 use std::time::Duration;
 
@@ -17,13 +18,13 @@ use super::{Aegis, ms, now_ms};
 use crate::store::records::VERSION;
 use crate::store::{Commit, StoreError};
 
-/// By project and ID.
+/// Key prefix of the grant records; the project and the grant ID follow it.
 pub(super) const GRANTS: &str = "/aegis/v1/secret/certificate-grants/";
-/// What a database certificate allows.
+/// The permissions that a database certificate confers.
 pub(super) const DATABASE_ACTIONS: [&str; 2] = ["db.key.read", "db.key.write"];
 const MAX_GRANTS_PER_PROJECT: usize = 1000;
 const MAX_GRANTS_PER_OWNER: usize = 100;
-/// Saves a write for each further certificate of the same lifetime.
+/// Extra lifetime of a grant, so that further certificates with the same lifetime need no write.
 const HEADROOM_MS: u64 = 3_600_000;
 
 #[derive(Serialize, Deserialize)]
@@ -32,7 +33,7 @@ pub(super) struct GrantRecord {
     owner: Subject,
     delegation: Delegation,
     project: Option<ProjectId>,
-    /// By then its last certificate has expired.
+    /// The time by which all certificates of this grant have expired.
     pub(super) end_ms: u64,
 }
 
@@ -68,7 +69,8 @@ impl Aegis {
                 Some(stored) => Commit::default().guard(&key, stored.mod_revision),
                 None => {
                     self.check_grant_limits(&prefix, &record.owner).await?;
-                    // Announced, because the caller's credential may have been revoked since it was checked.
+                    // Commit this as a policy change, which makes the servers recompute the revoked grants.
+                    // The caller's credential may have been revoked since it was checked.
                     self.announced(Commit::default().guard(&key, 0)).await?
                 }
             };
@@ -118,10 +120,8 @@ impl Aegis {
                 .all(|action| holds_outright(snapshot.world(), &asker, action, node).is_ok())
     }
 
-    /// The IDs of the grants whose credential is revoked or whose owner has lost access. Only a policy change adds one.
-    ///
-    /// # Errors
-    /// When the store is unavailable.
+    /// Returns the IDs of the grants whose credential is revoked or whose owner has lost access. Only a
+    /// policy change can add to this list.
     pub async fn revoked_grants(&self) -> Result<Vec<String>, ApiError> {
         let mut grants = self.store().list(GRANTS).await?;
         if !grants.is_empty() {

@@ -84,8 +84,8 @@ fn check_permission(
     Ok(action)
 }
 
-/// Checks that the caller may bring a group into this state, and plans the writes. Adding a member grants what is bound to
-/// the group, so the caller must hold all of that.
+/// Checks that the caller may bring a group into the state `spec`, and plans the writes. A new member gains
+/// every permission that is bound to the group, so the caller must hold them all.
 pub(super) fn plan_group(
     context: &OpContext,
     snapshot: &Snapshot,
@@ -112,7 +112,7 @@ pub(super) fn plan_group(
         commit,
         action,
         target: format!("group/{id}"),
-        // The record's changes name the members who came and went; a long list adds nothing to that.
+        // The audit record already lists the added and removed members, so a long list is only counted.
         detail: if members.len() <= 20 {
             members.join(" ")
         } else {
@@ -123,9 +123,6 @@ pub(super) fn plan_group(
 
 impl Aegis {
     /// Lists all groups.
-    ///
-    /// # Errors
-    /// 403.
     pub fn groups(&self, context: &OpContext) -> Result<Vec<Group>, ApiError> {
         context.check("iam.group.list", &ResourceRef::Root)?;
         let snapshot = self.authorizer().snapshot();
@@ -135,9 +132,6 @@ impl Aegis {
     }
 
     /// Gets a group.
-    ///
-    /// # Errors
-    /// 403, 404.
     pub fn group(&self, context: &OpContext, name: &str) -> Result<Group, ApiError> {
         context.check("iam.group.list", &ResourceRef::Root)?;
         let snapshot = self.authorizer().snapshot();
@@ -158,7 +152,7 @@ impl Aegis {
             .await
     }
 
-    /// Updates the group of that name, which is created if there is none.
+    /// Updates the group with this name, or creates it if it does not exist.
     pub(super) async fn upsert_group(
         &self,
         context: &OpContext,
@@ -184,7 +178,7 @@ impl Aegis {
     ) -> Result<Written, ApiError> {
         self.mutate(context, |snapshot| {
             let id = locate(snapshot)?;
-            // Before the edit, whose errors tell which members exist.
+            // Check before editing, because the edit's errors reveal which members exist.
             check_permission(context, snapshot, id)?;
             let mut spec = GroupSpec::of(snapshot, id);
             edit(snapshot, id, &mut spec)?;
@@ -196,7 +190,7 @@ impl Aegis {
     /// Creates a group or replaces its members.
     ///
     /// # Errors
-    /// As every change; 412 for cycles and groups nested too deep.
+    /// 412 if the groups would form a cycle or be nested too deeply.
     pub async fn put_group(
         &self,
         context: &OpContext,
@@ -213,7 +207,7 @@ impl Aegis {
     /// Adds and removes members of a group, renames it, or sets whether its members need a second factor.
     ///
     /// # Errors
-    /// As [`Self::put_group`]; 404.
+    /// As [`Self::put_group`]; 404 if the group does not exist.
     pub async fn update_group(
         &self,
         context: &OpContext,
@@ -241,9 +235,6 @@ impl Aegis {
     }
 
     /// Deletes a group with its role bindings.
-    ///
-    /// # Errors
-    /// As every change.
     pub async fn delete_group(&self, context: &OpContext, name: &str) -> Result<Revised<()>, ApiError> {
         self.remove_group(context, Target::Named(name)).await
     }
@@ -257,7 +248,7 @@ impl Aegis {
             context.check("iam.group.delete", &ResourceRef::Root)?;
             let id = target.group(snapshot)?;
             let change = Change::RemoveGroup(id);
-            // Its members would escape the deny policies that name it.
+            // Deleting the group frees its members from the deny policies that name it.
             refuse_gain(context, snapshot, &change)?;
             let mut commit = Commit::default()
                 .change(snapshot.world(), &change)

@@ -4,8 +4,8 @@
 //!  a server starts with a URL ──> published ──90 days after the last server used it, or deleted──> refused
 //! ```
 //!
-//! Every verifier accepts the published issuers, and Aegis answers a request as the issuer that its `Host` names. A
-//! client that knows only the old URL therefore sees no change.
+//! Every verifier accepts all published issuers, and Aegis serves a request as the issuer that matches its
+//! `Host` header. A client that knows only the old URL therefore sees no change.
 
 use std::sync::Arc;
 
@@ -23,11 +23,11 @@ use super::{Acting, Aegis, Revised, invalid, now_ms};
 use crate::store::Commit;
 
 const DAY_S: u64 = 24 * 3600;
-/// How long an issuer is accepted after its last renewal: the longest life of an OAuth client's refresh tokens.
+/// How long an issuer is accepted after its last renewal. This equals the maximum lifetime of an OAuth
+/// client's refresh tokens.
 const LIFETIME_S: u64 = 90 * DAY_S;
-/// Most issuers that administrators can publish.
+/// Maximum number of issuers that administrators can publish.
 const MAX_ISSUERS: usize = 16;
-/// Longest issuer URL, in bytes.
 const MAX_URL: usize = 300;
 /// Issuers and signing keys together decide which tokens are valid, so one permission covers both.
 const MANAGE: &str = "iam.signingkey.rotate";
@@ -49,7 +49,7 @@ pub(crate) fn is_same_origin(one: &str, other: &str) -> bool {
     matches!((Url::parse(one), Url::parse(other)), (Ok(one), Ok(other)) if one.origin() == other.origin())
 }
 
-/// An issuer is compared as text, so nothing but a trailing slash is normalised.
+/// Validates an issuer URL. Issuers are compared as strings, so only a trailing slash is normalised.
 fn checked_url(text: &str) -> Result<&str, ApiError> {
     let url = text.trim_end_matches('/');
     let is_plain = |rest: &str| {
@@ -66,14 +66,14 @@ fn checked_url(text: &str) -> Result<&str, ApiError> {
 }
 
 impl Aegis {
-    /// The issuer that this request is answered as.
+    /// Returns the issuer under which the current request is served.
     #[must_use]
     pub fn issuer(&self) -> &str {
         self.issuer.as_deref().unwrap_or(&self.settings().public_url)
     }
 
-    /// This server for a request that was sent to `host` (`NAME[:PORT]`). A client can choose among the published
-    /// issuers in this way; any other host gets `public_url`.
+    /// Returns a handle for a request that was sent to `host` (`NAME[:PORT]`). The host selects one of the
+    /// published issuers; any other host gets `public_url`.
     #[must_use]
     pub(crate) fn for_host(&self, host: &str) -> Self {
         let requested = format!("https://{host}");
@@ -97,7 +97,7 @@ impl Aegis {
             .map(str::to_owned)
     }
 
-    /// `public_url`, then the other published issuers.
+    /// Returns `public_url`, followed by the other published issuers.
     pub(super) fn accepted_issuers(&self) -> Vec<String> {
         let own = self.settings().public_url.as_str();
         let snapshot = self.authorizer().snapshot();
@@ -108,18 +108,20 @@ impl Aegis {
         all.map(str::to_owned).collect()
     }
 
-    /// The issuer to verify `token` against: the one that it names if that is accepted, else one that it will fail.
+    /// Returns the issuer to verify `token` against. That is the token's own issuer if it is accepted;
+    /// otherwise verification against the result fails.
     pub(super) fn expected_issuer(&self, token: &str) -> String {
         let snapshot = self.authorizer().snapshot();
         let own = &self.settings().public_url;
         snapshot.expected_issuer(token, own, now_ms() / 1000).to_owned()
     }
 
-    /// Publishes or renews this server's issuer and removes expired ones. Every replica does it before it serves, and
-    /// then periodically. `previous` is the issuer of a cluster that an older release ran, which published none.
+    /// Publishes or renews this server's issuer and removes expired ones. Every replica calls this before it
+    /// serves, and then periodically. `previous` is the issuer used under an older release that did not
+    /// publish issuers.
     ///
     /// # Errors
-    /// When the store is unavailable; 409 when the policy changed meanwhile.
+    /// 409 if the policy changed concurrently.
     pub async fn publish_issuer(&self, previous: Option<&str>, now_s: u64) -> Result<(), ApiError> {
         let own = renewed(&self.settings().public_url, now_s);
         let key = issuer_key(&own.url);
@@ -163,8 +165,9 @@ impl Aegis {
         if commit.puts.is_empty() && commit.deletes.is_empty() {
             return Ok(());
         }
-        // This changes nothing that is accepted today, so it has no audit record. The generation must then stay as it is:
-        // the revocation snapshot (`restore.rs`) follows the audit log, and would look older than the next backup.
+        // This write does not change which issuers are accepted now, so it has no audit record. It must
+        // therefore leave the generation unchanged: the revocation snapshot (`restore.rs`) is updated along
+        // with the audit log, and would otherwise look older than the next backup.
         let policy = PolicyRecord {
             v: VERSION,
             generation,
@@ -182,10 +185,7 @@ impl Aegis {
         }
     }
 
-    /// The published issuers.
-    ///
-    /// # Errors
-    /// 403.
+    /// Lists the published issuers.
     pub fn issuers(&self, context: &OpContext) -> Result<Vec<IssuerView>, ApiError> {
         context.check("iam.authority.get", &ResourceRef::Root)?;
         let snapshot = self.authorizer().snapshot();
@@ -196,7 +196,7 @@ impl Aegis {
     /// Accepts an issuer for 90 days from now.
     ///
     /// # Errors
-    /// As every change; 400 for an invalid URL, 401 with an ordinary token, 409 for the issuer of an identity provider.
+    /// 400 for an invalid URL, 401 for an ordinary access token, 409 for the issuer of an identity provider.
     pub async fn add_issuer(&self, context: &OpContext, url: &str) -> Result<Revised<IssuerView>, ApiError> {
         context.check(MANAGE, &ResourceRef::Root)?;
         refuse_ordinary_token(context)?;
@@ -236,7 +236,7 @@ impl Aegis {
     /// Stops accepting an issuer. A server that still has it as its `public_url` publishes it again.
     ///
     /// # Errors
-    /// As every change; 404; 412 for this server's own issuer.
+    /// 412 for this server's own issuer.
     pub async fn delete_issuer(&self, context: &OpContext, url: &str) -> Result<Revised<()>, ApiError> {
         let url = url.trim_end_matches('/');
         self.mutate(context, |snapshot| {

@@ -1,7 +1,7 @@
-//! API keys: long-lived secrets that open every service in their holder's name, without a sign-in.
+//! API keys: long-lived secrets that authenticate their holder to every service without a sign-in.
 //!
-//! A key is a record of the policy with the digest of its secret. So every service knows it by itself, and one that is
-//! revoked is void everywhere as soon as a binding that is taken away.
+//! A key is stored as a policy record with the digest of its secret. Every service can therefore verify it
+//! locally, and a revocation propagates as quickly as the deletion of a role binding.
 
 use std::time::Instant;
 
@@ -21,15 +21,12 @@ use super::signin::refuse_when_limited;
 use super::{Aegis, Revised, invalid, now_ms, random};
 use crate::store::Commit;
 
-/// Most keys of one holder.
+/// Maximum number of valid keys per holder.
 const MAX_KEYS: usize = 10;
-/// Days that a key lives unless asked otherwise.
 const DAYS: u32 = 90;
-/// Most days that one lives.
 const MAX_DAYS: u32 = 365;
 const DAY_S: u64 = 24 * 3600;
 
-/// What is done to a key.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Act {
     See,
@@ -37,7 +34,8 @@ enum Act {
     Revoke,
 }
 
-/// Whether the caller may do it to keys of the holder. What it may not know of reads as `missing`.
+/// Checks that the caller may perform the operation on the keys of `holder`. If the caller may not know that
+/// the holder exists, returns the error from `missing`.
 fn may(
     context: &OpContext,
     snapshot: &Snapshot,
@@ -48,7 +46,7 @@ fn may(
     let actor = context.actor();
     let refused = |message: &str| Err(ApiError::new(ErrorKind::PermissionDenied, message));
     if actor.subject() == holder {
-        // Whoever has found a token or a key must not get another one out of it that lives on.
+        // A leaked token or key must not be usable to create another key that outlives it.
         return match act {
             _ if actor.cap().is_some() && act != Act::See => {
                 refused("a restricted token or API key cannot create or revoke API keys")
@@ -89,7 +87,7 @@ fn may(
     }
 }
 
-/// Whom a request is about: the caller when it names nobody.
+/// Resolves the holder that a request names, which defaults to the caller.
 fn holder(
     context: &OpContext,
     snapshot: &Snapshot,
@@ -135,7 +133,7 @@ pub(super) fn working_keys(snapshot: &Snapshot, holder: &Subject, id: PrincipalI
 }
 
 impl Commit {
-    /// Deletes the API keys of a holder that `gone` says.
+    /// Deletes the holder's API keys that match the predicate.
     pub(super) fn without_keys(
         mut self,
         snapshot: &Snapshot,
@@ -150,10 +148,10 @@ impl Commit {
 }
 
 impl Aegis {
-    /// The API keys of a user or a service account that work.
+    /// Lists the valid API keys of a user or service account.
     ///
     /// # Errors
-    /// 404 for somebody whom the caller does not administer, 412 for a caller that can have none.
+    /// 404 for a subject that the caller does not administer, 412 for a subject that cannot have API keys.
     pub fn api_keys(&self, context: &OpContext, subject: Option<&str>) -> Result<Vec<ApiKeyView>, ApiError> {
         let snapshot = self.authorizer().snapshot();
         let (holder, id) = holder(context, &snapshot, subject)?;
@@ -163,11 +161,11 @@ impl Aegis {
         Ok(working_keys(&snapshot, &holder, id))
     }
 
-    /// Makes an API key for the caller, or for a service account whose rights the caller holds.
+    /// Creates an API key for the caller, or for a service account whose permissions the caller holds.
     ///
     /// # Errors
-    /// As every change; 401 with an ordinary token, 403 with an API key or a narrowed token of the same holder, 409 for a name that is taken, 429 for
-    /// more than ten keys.
+    /// 401 for an ordinary access token, 403 for an API key or restricted token of the same holder, 409 if
+    /// the name is in use, 429 for more than ten keys.
     pub async fn create_api_key(
         &self,
         context: &OpContext,
@@ -181,8 +179,8 @@ impl Aegis {
         }
         let wanted = holder(context, &self.authorizer().snapshot(), new.subject.as_deref());
         let is_own = wanted.is_ok_and(|(subject, _)| &subject == context.actor().subject());
-        // Everybody may make and revoke keys of their own, and each leaves records in the trail for a year: without a brake
-        // anybody could fill the store.
+        // Any user may create and revoke their own keys, and each operation leaves audit records for a year.
+        // Without a rate limit, any user could fill the store.
         if let Some(address) = context.actor().source().filter(|_| is_own) {
             let now = Instant::now();
             refuse_when_limited(self.inner.begun.wait_address(address, now))?;
@@ -249,10 +247,10 @@ impl Aegis {
         .await
     }
 
-    /// Voids an API key, at once and everywhere.
+    /// Revokes an API key in all services.
     ///
     /// # Errors
-    /// As every change; 404 for one that the caller may not revoke.
+    /// 404 for a key that the caller may not revoke.
     pub async fn revoke_api_key(&self, context: &OpContext, id: &str) -> Result<Revised<()>, ApiError> {
         let missing = || no_such("API key", id);
         let parsed: Uuid = id.parse().map_err(|_| missing())?;

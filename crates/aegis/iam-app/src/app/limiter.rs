@@ -1,7 +1,7 @@
-//! Brakes on guessing.
+//! Rate limits against password and code guessing.
 //!
-//! Failed sign-ins are counted per source address and name together, and per source address. There is no lockout of a
-//! name: whoever guesses from elsewhere slows down themselves and not the owner of the name.
+//! Failed sign-ins are counted per pair of source address and user name, and per source address. A name is
+//! never locked out globally, so an attacker at another address cannot slow down its owner.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -9,15 +9,16 @@ use std::net::IpAddr;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Failures that one address may have for one name before it must wait.
+/// Number of failures allowed for one address and name before the address must wait.
 const NAME_BURST: u32 = 6;
-/// It regains one try in this time.
+/// Time in which an address regains one attempt for a name.
 const NAME_REFILL: Duration = Duration::from_secs(10);
-/// Failures that one address may have over all names.
+/// Number of failures allowed for one address across all names.
 const ADDRESS_BURST: u32 = 30;
-/// It regains one try in this time.
+/// Time in which an address regains one attempt overall.
 const ADDRESS_REFILL: Duration = Duration::from_secs(2);
-/// Most entries of a table; when it is full, those that have recovered are forgotten, then all.
+/// Maximum number of entries per table. A full table first drops the entries whose buckets have refilled, and
+/// is cleared if that is not enough.
 const MAX_ENTRIES: usize = 20_000;
 
 #[derive(Debug, Default)]
@@ -31,8 +32,10 @@ struct Tables {
     addresses: HashMap<IpAddr, Instant>,
 }
 
-/// Each entry is the instant at which all tries are back (a token bucket as one number): a failure moves it by one
-/// refill; it may not be more than `burst` refills away.
+/// Returns how long `key` must wait for its next attempt.
+///
+/// Each entry is a token bucket, stored as the instant at which it is full again. A failure moves that
+/// instant forward by `refill`, and an attempt is allowed while at least one of the `burst` tokens is left.
 fn wait<K: Eq + Hash>(
     table: &HashMap<K, Instant>,
     key: &K,
@@ -77,7 +80,6 @@ impl Limiter {
         ))
     }
 
-    /// Counts a failure.
     pub(crate) fn failed(&self, address: IpAddr, name: &str, now: Instant) {
         let mut tables = self.tables.lock().unwrap_or_else(PoisonError::into_inner);
         fail(&mut tables.names, (address, name.to_owned()), now, NAME_REFILL);
@@ -86,25 +88,25 @@ impl Limiter {
 }
 
 impl Limiter {
-    /// As [`Self::wait`], for acts that have no name to guess.
+    /// Like [`Self::wait`], for requests that are limited by address only.
     pub(crate) fn wait_address(&self, address: IpAddr, now: Instant) -> Duration {
         let tables = self.tables.lock().unwrap_or_else(PoisonError::into_inner);
         wait(&tables.addresses, &address, now, ADDRESS_BURST, ADDRESS_REFILL)
     }
 
-    /// Counts an act of the address.
+    /// Counts a request against the address's limit.
     pub(crate) fn count(&self, address: IpAddr, now: Instant) {
         let mut tables = self.tables.lock().unwrap_or_else(PoisonError::into_inner);
         fail(&mut tables.addresses, address, now, ADDRESS_REFILL);
     }
 }
 
-/// When each waiting device polled last, to tell those that poll too fast to slow down.
+/// The time of each pending device's last poll, used to detect devices that poll too fast.
 #[derive(Debug, Default)]
 pub(crate) struct Polls(Mutex<HashMap<String, Instant>>);
 
 impl Polls {
-    /// Notes a poll; true when it came sooner than `interval` after the one before.
+    /// Records a poll, and returns true if it came less than `interval` after the previous one.
     pub(crate) fn too_fast(&self, device: &str, interval: Duration, now: Instant) -> bool {
         let mut polls = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if polls.len() >= MAX_ENTRIES {
@@ -138,7 +140,7 @@ mod tests {
         }
         assert!(
             limiter.wait(attacker, "somebody", now) > Duration::ZERO,
-            "spraying over names"
+            "guessing across many names must be throttled"
         );
         assert_eq!(limiter.wait(owner, "somebody", now), Duration::ZERO);
     }

@@ -1,4 +1,4 @@
-//! The SMTP server, and sending through it.
+//! SMTP settings and outgoing email.
 
 use hearth_mail::{Mail, SmtpServer};
 use hearth_service::error::{ApiError, ErrorKind};
@@ -99,18 +99,12 @@ impl Aegis {
     }
 
     /// Gets the SMTP settings, without the password.
-    ///
-    /// # Errors
-    /// 403, 404.
     pub async fn smtp(&self, context: &OpContext) -> Result<SmtpSettings, ApiError> {
         context.check("iam.provider.list", &ResourceRef::Root)?;
         self.smtp_record(ErrorKind::NotFound).await.map(view)
     }
 
     /// Replaces the SMTP settings. The password is never carried over, so it cannot be diverted to another host.
-    ///
-    /// # Errors
-    /// As every change; 400.
     pub async fn set_smtp(
         &self,
         context: &OpContext,
@@ -132,9 +126,6 @@ impl Aegis {
     }
 
     /// Deletes the SMTP settings.
-    ///
-    /// # Errors
-    /// As every change.
     pub async fn delete_smtp(&self, context: &OpContext) -> Result<Revised<()>, ApiError> {
         let commit = Commit::default().delete(SMTP_KEY);
         self.change_settings(context, commit, ("smtp.delete", ""), &|settings| {
@@ -146,7 +137,7 @@ impl Aegis {
     /// Sends a test message.
     ///
     /// # Errors
-    /// 403; 412 with the SMTP server's response.
+    /// 412 with the SMTP server's response if sending fails.
     pub async fn send_test_email(&self, context: &OpContext, to: &str) -> Result<(), ApiError> {
         context.check("iam.provider.set", &ResourceRef::Root)?;
         let to = clean_email(Some(to))?.ok_or_else(|| invalid("the recipient is missing"))?;

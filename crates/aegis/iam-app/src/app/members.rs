@@ -1,10 +1,11 @@
 //! How the members of a group are stored.
 //!
-//! A record holds 1000 members. The others are in shards: nested groups that Aegis does not show. To every service, also of an
-//! older release, a shard is an ordinary group, so role bindings and deny policies reach all members.
+//! A group record holds at most 1000 members. Further members are stored in shards: nested groups that Aegis
+//! hides from users. Every service, even of an older release, treats a shard as an ordinary group, so role
+//! bindings and deny policies apply to all members.
 //!
-//! A member never moves between records. An interrupted change of several shards has therefore added or removed some of the
-//! members that it should, and no others.
+//! A member never moves between records. If a change to several shards is interrupted, some of the intended
+//! additions and removals have been applied, and no other member is affected.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -17,7 +18,7 @@ use super::changes::graph;
 use super::{digest, invalid};
 use crate::store::Commit;
 
-/// Most direct members of one group.
+/// Maximum number of direct members of a group.
 pub(super) const MAX_MEMBERS: usize = 100_000;
 const RECORD_MEMBERS: usize = 1000;
 /// The first 32 bits of a shard's ID. The IDs of other groups begin with their creation time, or a zero byte if imported.
@@ -27,6 +28,8 @@ pub(super) fn is_shard(id: PrincipalId) -> bool {
     id.as_uuid().as_u128() >> 96 == SHARD_MARK
 }
 
+/// Returns all possible shard IDs of a group: the 32-bit prefix, 88 bits of the group ID's hash, and an 8-bit
+/// shard number.
 fn shard_ids(group: PrincipalId) -> impl Iterator<Item = PrincipalId> {
     let base = (SHARD_MARK << 96) | (digest(&group) >> 40 << 8);
     (1..MAX_MEMBERS / RECORD_MEMBERS).map(move |n| PrincipalId::from_uuid(Uuid::from_u128(base | n as u128)))
@@ -36,7 +39,7 @@ fn stored(world: &World, id: PrincipalId) -> &[Subject] {
     world.group(id).map_or(&[], |group| &group.members)
 }
 
-/// All groups.
+/// Returns the IDs of all groups, without shards.
 pub(super) fn group_ids(world: &World) -> impl Iterator<Item = PrincipalId> {
     world.groups().map(|(id, _)| id).filter(|id| !is_shard(*id))
 }
@@ -72,14 +75,15 @@ pub(super) fn all_groups(world: &World, subject: &Subject) -> Vec<PrincipalId> {
         .collect()
 }
 
-/// Whether a subject stays below the limit of its groups if it joins this one, also through a shard.
+/// Returns whether the subject stays within the limit on group memberships if it joins `group`, even through
+/// a shard.
 pub(super) fn has_room(world: &World, subject: &Subject, group: PrincipalId) -> bool {
     let all = [subject, &Subject::Group(group)].map(|one| world.subjects_of(one).unwrap_or_default());
     BTreeSet::from_iter(all.iter().flatten()).len() <= iam_authz::MAX_GROUPS_OF_ONE
 }
 
 impl Commit {
-    /// Writes the records of a group that differ. Its members are distinct.
+    /// Writes those records of a group that change. `group.members` must not contain duplicates.
     pub(super) fn put_members(
         mut self,
         world: &World,
@@ -94,6 +98,7 @@ impl Commit {
         let wanted: HashSet<_> = group.members.iter().collect();
         let present: HashSet<_> = members(world, id).collect();
         let mut added = group.members.iter().filter(|member| !present.contains(member));
+        // Keeps a record's remaining members in place, and fills its free slots with new members.
         let mut fill = |old: &[Subject]| {
             let mut kept: Vec<_> = old
                 .iter()
@@ -120,7 +125,7 @@ impl Commit {
                 .all(|owner| owner != id)
                 && world.group(shard).is_some()
             {
-                // An interrupted change has left it behind.
+                // An interrupted change has orphaned this shard.
                 next.remove_group(shard);
             }
             let members = fill(stored(&next, shard));
@@ -132,7 +137,7 @@ impl Commit {
             }
         }
         if shards.is_empty() {
-            // In the order that was given.
+            // Without shards, preserve the order that the caller gave.
             head.members.clone_from(&group.members);
         }
         if world.group(id) != Some(&head) {
@@ -144,7 +149,7 @@ impl Commit {
             if stored(&next, shard) == members {
                 continue;
             }
-            // An error names the group.
+            // Validate under the group's name, so that errors do not mention the shard.
             let mut record = Group {
                 name: group.name.clone(),
                 members,
@@ -169,7 +174,7 @@ impl Commit {
         self
     }
 
-    /// Deletes the shards of a group that is deleted.
+    /// Deletes all shards of a group.
     pub(super) fn without_shards(self, world: &World, id: PrincipalId) -> Self {
         shard_ids(id).fold(self, |commit, shard| commit.without_shard(world, shard))
     }

@@ -1,4 +1,4 @@
-//! What Aegis counts. Names and help texts stand here and nowhere else.
+//! Aegis's Prometheus metrics. Their names and help texts are defined only here.
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -7,7 +7,7 @@ use prometheus_client::registry::Registry;
 
 type Labels = [(&'static str, &'static str); 1];
 
-/// The counters. Clones share them.
+/// Aegis's metrics. Clones share the same counters.
 #[derive(Clone, Debug, Default)]
 pub struct Metrics {
     sign_ins: Family<Labels, Counter>,
@@ -17,7 +17,6 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    /// Registers all of them.
     pub fn register(&self, registry: &mut Registry) {
         registry.register(
             "aegis_sign_ins",

@@ -1,4 +1,4 @@
-//! Required multi-factor authentication.
+//! Decides which users must use multi-factor authentication.
 
 use hearth_types::PrincipalId;
 use iam_authz::Subject;

@@ -1,4 +1,5 @@
-//! What Aegis does, without HTTP.
+//! Aegis's application logic, independent of HTTP. Each submodule adds the operations of one area to
+//! [`Aegis`].
 
 mod account;
 mod applications;
@@ -98,32 +99,34 @@ use crate::store::trust_records::AuthorityRecord;
 use crate::store::{Store, StoreError};
 use crate::trail::{Audited, Trail};
 
-/// How tokens are made.
+/// Cluster-wide settings for token issuance and the audit log.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// The issuer, without a slash at the end.
+    /// The issuer URL, without a trailing slash.
     pub public_url: String,
     /// The origin of the web console, if the cluster has one.
     pub console_url: Option<String>,
     /// The trust domain.
     pub domain: String,
-    /// Seconds that an access token lives.
+    /// Lifetime of an access token, in seconds.
     pub access_token_lifetime_s: u64,
-    /// Days that the audit trail's records are kept; 0: for ever.
+    /// Retention period of audit records, in days; 0 keeps them forever.
     pub audit_keep_days: u32,
-    /// FlareDB's keyspace `iam`, to which older records move; `None`: they stay in the store.
+    /// The FlareDB keyspace `iam`, where older audit records are archived. With `None` they stay in
+    /// Chainfire.
     pub audit_database: Option<flaredb_client::Raw>,
-    /// The restore that the cluster came from.
+    /// Identifies the restore that created this cluster, if there was one.
     pub incarnation: Option<hearth_service::incarnation::Incarnation>,
 }
 
-/// The application. Clones share everything; what must survive is in the store, so that any number of replicas serve.
+/// A handle to the Aegis application. Clones share their state. All durable state is in the store, so any
+/// number of replicas can serve requests.
 #[derive(Clone)]
 pub struct Aegis {
     inner: SyncArc<Inner>,
     /// The published issuer that the current request was addressed to; `None`: `public_url`.
     issuer: Option<Arc<str>>,
-    /// Where other machines reach this node.
+    /// The address at which other nodes reach this node.
     address: Option<std::net::IpAddr>,
     /// This node's URL for the current request, if the issuer is another node's address.
     node_url: Option<Arc<str>>,
@@ -134,26 +137,28 @@ struct Inner {
     authorizer: Authorizer,
     settings: Settings,
     signing: signing::Signing,
-    /// The authority that the cluster began with, while this machine trusts it.
+    /// The cluster's initial CA, as long as this node still trusts it.
     first_authority: Option<AuthorityRecord>,
     upstream: federation::Upstream,
     openid: openid::State,
     sealer: Arc<Sealer>,
-    /// Unset for a store in memory.
+    /// Unset when the store is in memory.
     key_files: std::sync::OnceLock<KeyFiles>,
     hashing: signin::Hashing,
+    /// Rate-limits failed attempts to guess a password or code.
     failures: limiter::Limiter,
-    /// Audit records of failed sign-ins.
+    /// Rate-limits the audit records of failed sign-ins.
     failure_records: limiter::Limiter,
     reset_queue: user_links::ResetQueue,
-    /// Device flows begun: each one leaves a record for ten minutes, and nobody has signed in yet. Also API keys that
-    /// people make for themselves.
+    /// Rate-limits, by client address, requests that write to the store but need no permission: device flows
+    /// (an anonymous caller creates a record that lasts ten minutes), password resets, and users' changes to
+    /// their own account and API keys.
     begun: limiter::Limiter,
     metrics: Metrics,
     trail: Trail,
     archive: Archive,
     services: project_services::Services,
-    /// Whose turn it is to change the policy.
+    /// Serialises this server's policy changes.
     turn: tokio::sync::Mutex<()>,
     polls: limiter::Polls,
 }
@@ -167,30 +172,27 @@ impl fmt::Debug for Aegis {
 }
 
 impl Aegis {
-    /// Who decides.
     #[must_use]
     pub fn authorizer(&self) -> &Authorizer {
         &self.inner.authorizer
     }
 
-    /// What it counts.
     #[must_use]
     pub fn metrics(&self) -> &Metrics {
         &self.inner.metrics
     }
 
-    /// How tokens are made.
     #[must_use]
     pub fn settings(&self) -> &Settings {
         &self.inner.settings
     }
 
-    /// For reads, and for writes that are nobody's act.
+    /// Returns the store, for reads and for writes that need no audit record.
     fn store(&self) -> &Store {
         &self.inner.store
     }
 
-    /// Writes an act together with its record.
+    /// Commits a change and its audit records in one transaction.
     async fn commit(&self, audited: Audited) -> Result<i64, StoreError> {
         self.inner
             .trail
@@ -199,25 +201,25 @@ impl Aegis {
     }
 }
 
-/// Where a request comes from, and its id.
+/// The origin and ID of a request.
 #[derive(Clone, Debug)]
 pub struct Caller {
-    /// For the brakes on guessing.
+    /// Used to rate-limit guessing.
     pub origin: Origin,
-    /// As it stands in the log.
+    /// The ID under which the request is logged.
     pub request_id: RequestId,
 }
 
-/// Who acts, as the audit trail says it.
+/// The actor of an operation, as recorded in the audit log.
 #[derive(Clone, Debug, Default)]
 pub struct Acting {
     pub(crate) actor: String,
     pub name: String,
     pub(crate) request_id: String,
-    /// How the actor came in; empty where the act itself is the sign-in.
+    /// How the actor authenticated; empty if the operation is the sign-in itself.
     pub(crate) credential: String,
     pub address: String,
-    /// What permitted it, and at which revision of the policy.
+    /// The policy entries that allowed the operation, as of `policy_revision`.
     pub(crate) allowed_by: Vec<String>,
     pub(crate) policy_revision: Option<i64>,
 }
@@ -266,7 +268,7 @@ impl Acting {
         }
     }
 
-    /// What Aegis does by itself.
+    /// The actor for operations that Aegis starts itself.
     pub(crate) fn itself() -> Self {
         Self {
             actor: "workload/service/aegis".to_owned(),
@@ -276,6 +278,7 @@ impl Acting {
     }
 }
 
+/// Converts a duration to milliseconds, dropping fractions of a second.
 pub(crate) const fn ms(duration: Duration) -> u64 {
     duration.as_secs() * 1000
 }
@@ -301,7 +304,7 @@ pub(crate) fn invalid(message: impl Into<String>) -> ApiError {
     ApiError::new(ErrorKind::InvalidArgument, message)
 }
 
-/// The first half of the SHA-256 of a value's JSON. Stored IDs are derived from it.
+/// Returns the first 128 bits of the SHA-256 of a value's JSON. Stored IDs are derived from it.
 fn digest(value: &impl serde::Serialize) -> u128 {
     let json = serde_json::to_vec(value).unwrap_or_default();
     let hash = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, &json);

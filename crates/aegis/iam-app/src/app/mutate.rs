@@ -1,14 +1,18 @@
-//! The one way in which rights change.
+//! The single write path for changes to the authorization policy.
 //!
 //! ```text
-//!  read the policy's revision ── wait until the snapshot has it ── check and plan over the snapshot
+//!  read the policy's revision ── wait until the snapshot has it ── authorize and plan on the snapshot
 //!        ^                                                                   │
-//!        └────────────── somebody else changed the policy ── commit, guarded by that revision
+//!        └───────────── conflict: the policy has changed ─── commit, guarded by that revision
 //! ```
 //!
-//! The commit carries the change, the policy's new generation and the audit record. Since the guard holds, the check
-//! was made against exactly the state that the change applies to: two administrators cannot combine two allowed
-//! changes into one that neither may make.
+//! One transaction writes the change, the policy's new generation and the audit record. It succeeds only if
+//! the policy is still at the revision that was read, so the change was authorized against exactly the state
+//! that it modifies. Two administrators therefore cannot combine two allowed changes into one that neither
+//! may make.
+//!
+//! Besides the errors that it documents, every operation on this path can fail with 403 (permission denied),
+//! 409 (too many conflicts) or 503 (store unavailable).
 
 use std::time::Duration;
 
@@ -21,23 +25,21 @@ use super::{Acting, Aegis};
 use crate::store::records::VERSION;
 use crate::store::{Commit, StoreError};
 
-/// Most tries of one change before the caller is told to retry.
+/// Maximum number of attempts for one change before the caller gets a conflict error.
 const MAX_TRIES: u32 = 16;
-/// Longest wait for the changes before, which this server makes one after another.
+/// Maximum time to wait for this server's earlier changes, which run one at a time.
 const TURN: Duration = Duration::from_secs(10);
-/// Longest wait for the snapshot to show what was written.
+/// Maximum time to wait for the snapshot to reach a revision.
 pub(super) const CATCH_UP: Duration = Duration::from_secs(5);
 
-/// A value with the revision of the store at which it became true.
+/// The result of a write, with the store revision at which it was committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Revised<T> {
-    /// The value.
     pub value: T,
-    /// The revision.
     pub revision: i64,
 }
 
-/// What a change writes and what its audit record says.
+/// A planned change: the value to return, the writes, and the fields of the audit record.
 pub(crate) struct Plan<T> {
     pub(crate) value: T,
     pub(crate) commit: Commit,
@@ -47,16 +49,19 @@ pub(crate) struct Plan<T> {
 }
 
 impl Aegis {
-    /// Runs a change. `plan` checks and plans over the snapshot; it is called again when somebody else was faster.
+    /// Applies a policy change. `plan` authorizes and plans the change on a snapshot, and is called again
+    /// after a conflict with another writer.
     pub(crate) async fn mutate<T, P>(&self, context: &OpContext, plan: P) -> Result<Revised<T>, ApiError>
     where
         P: Fn(&Snapshot) -> Result<Plan<T>, ApiError> + Send + Sync,
         T: Send,
     {
-        // Asked for after each plan: the checks that it made are grounds of the change.
+        // Build the actor after each plan, because the audit record lists the permission checks that the plan
+        // made.
         self.mutate_by(|| Acting::of(context), plan).await
     }
 
+    /// Like [`Self::mutate`], with an explicit actor for the audit record.
     pub(crate) async fn mutate_as<T, P>(&self, by: &Acting, plan: P) -> Result<Revised<T>, ApiError>
     where
         P: Fn(&Snapshot) -> Result<Plan<T>, ApiError> + Send + Sync,
@@ -65,15 +70,15 @@ impl Aegis {
         self.mutate_by(|| by.clone(), plan).await
     }
 
-    async fn mutate_by<T, P, A>(&self, by: A, plan: P) -> Result<Revised<T>, ApiError>
+    async fn mutate_by<T, P, A>(&self, build_actor: A, plan: P) -> Result<Revised<T>, ApiError>
     where
         A: Fn() -> Acting + Send + Sync,
         P: Fn(&Snapshot) -> Result<Plan<T>, ApiError> + Send + Sync,
         T: Send,
     {
-        // Changes of one server would only take the guard from one another.
-        let turn = tokio::time::timeout(TURN, self.inner.turn.lock()).await;
-        let _turn = turn.map_err(|_| StoreError::Busy)?;
+        // Serialise this server's changes, which would otherwise only conflict with each other.
+        let lock_result = tokio::time::timeout(TURN, self.inner.turn.lock()).await;
+        let _guard = lock_result.map_err(|_| StoreError::Busy)?;
         let mut retry = Retry::with_limit(MAX_TRIES);
         while retry.attempt().await.is_ok() {
             let (generation, at) = self.policy().await?;
@@ -85,15 +90,16 @@ impl Aegis {
                 target,
                 detail,
             } = plan(&self.inner.authorizer.snapshot())?;
-            let by = by();
+            let audit_actor = build_actor();
             match self
-                .commit_stages(commit, (generation, at), &by, (action, &target, &detail))
+                .commit_stages(commit, (generation, at), &audit_actor, (action, &target, &detail))
                 .await
             {
                 Ok(revision) => {
                     self.inner.metrics.changed(action);
-                    tracing::info!(actor = by.name, action, target, "the policy changed");
-                    // So that whoever asks this replica next sees it; a timeout here takes nothing back.
+                    tracing::info!(actor = audit_actor.name, action, target, "the policy changed");
+                    // Wait so that the next request to this replica sees the change. A timeout is ignored,
+                    // because the change is already committed.
                     let _seen = self.inner.authorizer.at_least(revision, CATCH_UP).await;
                     return Ok(Revised { value, revision });
                 }
@@ -104,7 +110,9 @@ impl Aegis {
         Err(ApiError::new(ErrorKind::Conflict, "too many concurrent policy changes").hint("retry"))
     }
 
-    /// Commits the stages of a change, then the change. Each is guarded by the one before, so the check holds for all.
+    /// Commits a large change as several transactions: first its stages, then the main commit. Each is
+    /// guarded by the policy revision that the previous one wrote, so no other change can intervene
+    /// unnoticed. A crash or conflict leaves the earlier stages applied.
     #[hearth_service::boxed]
     async fn commit_stages(
         &self,
@@ -132,8 +140,8 @@ impl Aegis {
         Ok(at)
     }
 
-    /// Makes a commit count as a policy change, which wakes every server. For writes that are not planned over the snapshot;
-    /// the caller retries after a conflict.
+    /// Turns a commit into a policy change, which notifies every server. This is for writes that are not
+    /// planned on the snapshot; the caller must retry after a conflict.
     pub(super) async fn announced(&self, commit: Commit) -> Result<Commit, StoreError> {
         let (generation, at) = self.policy().await?;
         let next = PolicyRecord {
@@ -143,13 +151,14 @@ impl Aegis {
         Ok(commit.guard(POLICY_KEY, at).put(POLICY_KEY, &next))
     }
 
-    /// Waits until the snapshot has every change that was acknowledged before.
+    /// Waits until the snapshot contains every change that was acknowledged before this call.
     pub(crate) async fn catch_up(&self) -> Result<(), ApiError> {
         let (_, revision) = self.policy().await?;
         Ok(self.inner.authorizer.at_least(revision, CATCH_UP).await?)
     }
 
-    /// The policy's generation and the revision of its last change; zeros before the first start.
+    /// Returns the policy's generation and the revision of its last change. Both are 0 before the first
+    /// start.
     pub(crate) async fn policy(&self) -> Result<(u64, i64), StoreError> {
         read_policy(self.store()).await
     }

@@ -1,7 +1,7 @@
 //! Keeps browser sign-in working on every node of a cluster that has no public name.
 //!
-//! The issuer of such a cluster is the first node's address, which may be gone. It remains the issuer, but the URLs that a
-//! client is sent to are those of the node that it has reached.
+//! The issuer of such a cluster is the address of the first node, which may no longer exist. The issuer does
+//! not change, but clients are directed to the URLs of the node that they have reached.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -17,7 +17,7 @@ fn address_in(url: &Url) -> Option<IpAddr> {
     }
 }
 
-/// This node's URL for a request to `host`, if the issuer is another address.
+/// Returns this node's URL if the request's `host` is this node and the issuer is another IP address.
 pub(super) fn node_url(issuer: &str, own: Option<IpAddr>, host: &str) -> Option<String> {
     let own = own?;
     let requested = host.parse::<SocketAddr>().ok()?;
@@ -27,7 +27,7 @@ pub(super) fn node_url(issuer: &str, own: Option<IpAddr>, host: &str) -> Option<
 }
 
 impl Aegis {
-    /// This server on the node that other machines reach at `address`.
+    /// Sets the address at which other nodes reach this node.
     #[must_use]
     pub fn at(self, address: Option<IpAddr>) -> Self {
         Self { address, ..self }
@@ -38,7 +38,8 @@ impl Aegis {
         self.node_url.as_deref().unwrap_or_else(|| self.issuer())
     }
 
-    /// A discovery document for [`Self::base_url`], with the issuer that tokens name.
+    /// Sets the `issuer` of a discovery document that was built for [`Self::base_url`] to the issuer used in
+    /// tokens.
     pub(crate) fn with_issuer(&self, mut document: serde_json::Value) -> serde_json::Value {
         document["issuer"] = self.issuer().into();
         document

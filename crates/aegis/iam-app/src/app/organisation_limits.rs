@@ -1,4 +1,5 @@
-//! Bounds what an organisation's administrators create above its projects, where no quota applies.
+//! Limits on the objects that an organisation's administrators create above the project level, where no quota
+//! applies.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_authz::{Change, Node, ResourceRef};
@@ -11,7 +12,7 @@ const MAX_FOLDERS: usize = 300;
 const MAX_BINDINGS: usize = 5000;
 const MAX_DENY_POLICIES: usize = 500;
 
-/// Whoever may set quotas is exempt.
+/// Refuses a change that would exceed one of the limits. Callers who may set quotas are exempt.
 pub(super) fn admit(context: &OpContext, snapshot: &Snapshot, change: &Change) -> Result<(), ApiError> {
     let world = snapshot.world();
     let owner = |scope: Node| organisation_of(snapshot, scope).filter(|_| !matches!(scope, Node::Project(_)));

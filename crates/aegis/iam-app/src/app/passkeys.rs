@@ -1,11 +1,11 @@
-//! Passkeys: a browser signs in with a key that its device keeps, without the password or after it.
+//! Passkeys (WebAuthn), used instead of a password or as a second factor.
 //!
 //! ```text
-//!  page with a challenge ──> the device checks who is there and signs ──> form ──> the challenge counts once
+//!  page with a challenge ──> authenticator verifies the user and signs ──> form post ──> challenge is consumed
 //! ```
 //!
-//! A challenge is a sealed note of what it is for and until when. So a page that is only looked at leaves nothing in the
-//! store, and every server takes what another one gave out.
+//! A challenge is its purpose and expiry time, sealed with the cluster's key. Loading a page therefore writes
+//! nothing to the store, and any server can verify a challenge that another one issued.
 
 use std::time::{Duration, Instant};
 
@@ -24,22 +24,21 @@ use super::{Aegis, Caller, invalid, ms, now_ms};
 use crate::store::records::{PasskeyRecord, VERSION, passkey_key, passkeys_of};
 use crate::store::{Commit, StoreError};
 
-/// So long may the device and its person take.
+/// Time that the user has to respond to a challenge.
 const PATIENCE: Duration = Duration::from_secs(5 * 60);
-/// Most passkeys of one person.
+/// Maximum number of passkeys per user.
 const MAX_PASSKEYS: usize = 20;
-/// Longest name of one, in characters.
 const MAX_NAME: usize = 50;
-/// What challenges are sealed for.
+/// The purpose label with which challenges are sealed.
 const SEALED_FOR: &[u8] = b"passkey challenge";
-/// Under this name, passkeys that are not accepted are counted for an address.
+/// The pseudo user name under which the limiter counts an address's rejected passkeys.
 const LIMITED: &str = "(passkey)";
 
-/// What a challenge is for.
+/// The operation that a challenge is valid for.
 #[derive(Clone, Copy, Debug)]
 enum Purpose<'a> {
     SignIn,
-    /// A new passkey of whoever is signed in there.
+    /// Registration of a new passkey in this browser session.
     Register(&'a Browser),
 }
 
@@ -52,33 +51,32 @@ impl Purpose<'_> {
     }
 }
 
-/// A passkey, as its person sees it.
+/// A passkey as shown to its owner.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Passkey {
-    /// Names it in requests.
+    /// Identifies the passkey in requests.
     pub handle: String,
-    /// Its id at the device, base64url.
+    /// The WebAuthn credential ID, in base64url.
     pub id: String,
-    /// What its person calls it.
+    /// The name that the owner chose.
     pub name: String,
-    /// Milliseconds since 1970.
+    /// Creation time, in Unix milliseconds.
     pub created_ms: u64,
-    /// Its last use, in milliseconds since 1970.
+    /// Time of the last use, in Unix milliseconds.
     pub used_ms: Option<u64>,
 }
 
-/// What a browser brings when a passkey was used: all base64url.
+/// The WebAuthn assertion that a browser submits. All fields are in base64url.
 #[derive(Clone, Copy, Debug)]
 pub struct ShownPasskey<'a> {
-    /// The passkey's id.
+    /// The credential ID.
     pub id: &'a str,
-    /// Whose it is, as the device remembers it.
+    /// The user handle that the authenticator stores with the credential.
     pub user: &'a str,
     /// `clientDataJSON`.
     pub client_data: &'a str,
     /// `authenticatorData`.
     pub device_data: &'a str,
-    /// The signature.
     pub signature: &'a str,
 }
 
@@ -92,7 +90,7 @@ fn refused(error: PasskeyError) -> ApiError {
     ApiError::new(ErrorKind::Unauthenticated, error.to_string())
 }
 
-/// The challenge that a browser says it answered; whether it is one of ours is another question.
+/// Extracts the challenge from `clientDataJSON`, without verifying it.
 fn claimed(client_data: &[u8]) -> Result<String, ApiError> {
     let data = serde_json::from_slice::<serde_json::Value>(client_data).ok();
     let challenge = data.as_ref().and_then(|data| data.get("challenge")?.as_str());
@@ -102,7 +100,8 @@ fn claimed(client_data: &[u8]) -> Result<String, ApiError> {
 }
 
 impl Aegis {
-    /// The host that passkeys are made for. `None` when people reach Aegis by an address: browsers make none for those.
+    /// Returns the relying party ID, which is the issuer's host name. Returns `None` for an IP address,
+    /// because browsers do not create passkeys for those.
     #[must_use]
     pub fn passkey_host(&self) -> Option<String> {
         Url::parse(self.issuer()).ok()?.domain().map(str::to_owned)
@@ -115,13 +114,14 @@ impl Aegis {
         Some(URL_SAFE_NO_PAD.encode(sealed))
     }
 
-    /// What a browser is asked to sign for a sign-in; `None` when there are no passkeys here.
+    /// Returns a challenge for a sign-in, or `None` if passkeys are unavailable.
     #[must_use]
     pub fn sign_in_challenge(&self) -> Option<String> {
         self.challenge(Purpose::SignIn)
     }
 
-    /// Until when it is a challenge for that, in milliseconds since 1970.
+    /// Checks that the challenge was issued for `purpose` and is still valid. Returns its expiry time in Unix
+    /// milliseconds.
     fn opened(&self, challenge: &str, purpose: Purpose<'_>) -> Result<u64, ApiError> {
         let sealed = URL_SAFE_NO_PAD.decode(challenge).unwrap_or_default();
         let note = self.inner.sealer.open_current(SEALED_FOR, &sealed);
@@ -138,10 +138,7 @@ impl Aegis {
         })
     }
 
-    /// The passkeys of a person, the oldest first.
-    ///
-    /// # Errors
-    /// When the store does not answer.
+    /// Lists a user's passkeys, oldest first.
     pub async fn passkeys(&self, person: PrincipalId) -> Result<Vec<Passkey>, ApiError> {
         let prefix = passkeys_of(person);
         let mut all = Vec::new();
@@ -159,11 +156,11 @@ impl Aegis {
         Ok(all)
     }
 
-    /// Begins to make a passkey: what the browser is to sign.
+    /// Starts registering a passkey, and returns the challenge for the browser.
     ///
     /// # Errors
-    /// 401 for a wrong password, 412 where browsers make none and in a browser that has not shown the second factor, 429
-    /// for more than 20.
+    /// 401 for a wrong password; 412 if the issuer is an IP address, or if the session was started without
+    /// the user's second factor; 429 for more than 20 passkeys.
     pub async fn begin_passkey(
         &self,
         browser: &Browser,
@@ -171,8 +168,8 @@ impl Aegis {
         caller: &Caller,
     ) -> Result<String, ApiError> {
         self.confirm_identity(browser, password, caller).await?;
-        // A passkey stands in for the second factor. Whoever signed in with the password before that was on must not get
-        // around it for good.
+        // A passkey counts as a second factor. A password-only session from before the factor was enabled
+        // must not be able to bypass it permanently.
         if browser.mfa_at().is_none() && self.has_factor(browser.principal()).await? {
             let message =
                 "this session was started without two-factor authentication; sign out and sign in again";
@@ -188,10 +185,11 @@ impl Aegis {
         })
     }
 
-    /// Remembers a passkey that a browser has made.
+    /// Registers a passkey that a browser has created.
     ///
     /// # Errors
-    /// 400 for a name that is too long, 401 for what does not answer the challenge, 409 for one that is known.
+    /// 400 for a name that is too long, 401 for an invalid response to the challenge, 409 if the passkey is
+    /// already registered.
     pub async fn add_passkey(
         &self,
         browser: &Browser,
@@ -215,7 +213,7 @@ impl Aegis {
         let rp_id = self.passkey_host().unwrap_or_default();
         let new = register(&self.expectation(&rp_id, &challenge), &client_data, &device_data);
         let new = new.map_err(refused)?;
-        // Otherwise one page would add any number of them.
+        // Consume the challenge, or it could register any number of passkeys.
         if !self.use_once(&format!("passkey\n{challenge}"), end_ms).await? {
             return Err(refused(PasskeyError::Elsewhere));
         }
@@ -250,15 +248,15 @@ impl Aegis {
             origin: self.issuer(),
             rp_id,
             challenge,
-            // Otherwise whoever finds the device would be its person.
+            // Without user verification, possession of the device would be enough to sign in.
             user_verified: true,
         }
     }
 
-    /// Forgets a passkey.
+    /// Deletes a passkey.
     ///
     /// # Errors
-    /// 401 for a wrong password, 404.
+    /// 401 for a wrong password.
     pub async fn remove_passkey(
         &self,
         browser: &Browser,
@@ -281,7 +279,8 @@ impl Aegis {
         Ok(())
     }
 
-    /// Whose passkey a browser has shown. The commit goes into the transaction of what it opens.
+    /// Verifies an assertion, subject to rate limiting, and returns the passkey's owner. The returned commit
+    /// updates the signature counter; the caller adds it to the transaction that creates the session.
     pub(super) async fn check_passkey(
         &self,
         shown: &ShownPasskey<'_>,
@@ -344,7 +343,7 @@ impl Aegis {
 }
 
 impl Commit {
-    /// Forgets all passkeys of a person.
+    /// Deletes all passkeys of a user.
     pub(super) fn without_passkeys(mut self, person: PrincipalId) -> Self {
         self.delete_prefixes.push(passkeys_of(person));
         self

@@ -1,4 +1,5 @@
-//! Password hashes of other systems. Their cost is limited to about a second, because anybody can make Aegis compute one.
+//! Parses and verifies password hashes imported from other systems. Their cost is limited to about a second,
+//! because any unauthenticated client can make Aegis compute one.
 
 use std::fmt;
 use std::num::NonZeroU32;
@@ -11,16 +12,16 @@ use iam_authn::password;
 const MAX_PBKDF2_ITERATIONS: u32 = 2_000_000;
 const MAX_BCRYPT_COST: u32 = 14;
 const MAX_ARGON2_KIB: u32 = 256 << 10;
-/// Memory times passes.
+/// Limit on the product of Argon2's memory size and number of passes.
 const MAX_ARGON2_WORK_KIB: u32 = 1 << 20;
-/// The names of PBKDF2, each with its block length.
+/// The supported PBKDF2 variants: name, algorithm and block length in bytes.
 static PBKDF2: [(&str, &pbkdf2::Algorithm, usize); 3] = [
     ("pbkdf2", &pbkdf2::PBKDF2_HMAC_SHA1, 20),
     ("pbkdf2-sha256", &pbkdf2::PBKDF2_HMAC_SHA256, 32),
     ("pbkdf2-sha512", &pbkdf2::PBKDF2_HMAC_SHA512, 64),
 ];
 
-/// It never quotes the hash.
+/// The reason why a hash cannot be imported. The message never contains the hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum HashError {
     #[error("the password hash is damaged, or not PBKDF2, bcrypt or Argon2")]
@@ -29,7 +30,7 @@ pub(super) enum HashError {
     TooCostly,
 }
 
-/// `Display` gives the stored form: a PHC string, or bcrypt's own.
+/// A parsed password hash. `Display` produces the stored form: a PHC string, or bcrypt's native format.
 pub(super) enum PasswordHash {
     Pbkdf2 {
         name: String,
@@ -52,7 +53,7 @@ pub(super) enum PasswordHash {
     },
 }
 
-/// Passlib writes `.` for `+`.
+/// Decodes base64, including Passlib's variant, which uses `.` for `+`.
 fn decode(text: &str) -> Option<Vec<u8>> {
     STANDARD_NO_PAD
         .decode(text.trim_end_matches('=').replace('.', "+"))
@@ -183,8 +184,8 @@ impl fmt::Display for PasswordHash {
     }
 }
 
-/// Whether a value in a column of passwords may be a hash of any scheme: it has a scheme's prefix, or a run of hex or base64 as
-/// long as a digest.
+/// Guesses whether a value in an imported password column is a hash of any scheme: it has a scheme prefix, or
+/// a run of hex or base64 as long as a digest.
 pub(super) fn looks_like_hash(text: &str) -> bool {
     let is_scheme = |name: &str| {
         !name.is_empty()
@@ -215,7 +216,8 @@ pub(super) fn looks_like_hash(text: &str) -> bool {
             .any(|name| text.starts_with(name))
 }
 
-/// [`password::verify`], also for imported hashes. It never takes less time than for an unknown user.
+/// Like [`password::verify`], but also accepts imported hashes. It always takes at least as long as for an
+/// unknown user, so that a cheap hash does not reveal that the user exists.
 pub(super) fn verify(text: &str, stored: Option<&str>) -> bool {
     let Some(imported) =
         stored.filter(|hash| !password::is_current(hash) && text.len() <= password::MAX_LENGTH)
@@ -236,7 +238,7 @@ pub(super) fn verify(text: &str, stored: Option<&str>) -> bool {
                     .find(|(known, ..)| *known == name)
                     .zip(NonZeroU32::new(iterations));
                 found.is_some_and(|((_, algorithm, block), iterations)| {
-                    // Each further block costs as much as the first, and proves nothing more.
+                    // Verify only the first block. Each further block costs as much and adds no assurance.
                     hash.truncate(*block);
                     pbkdf2::verify(**algorithm, iterations, &salt, text.as_bytes(), &hash).is_ok()
                 })

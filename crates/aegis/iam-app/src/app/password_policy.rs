@@ -1,4 +1,4 @@
-//! Which passwords may be chosen (NIST SP 800-63B section 5.1.1.2), and how a new one is stored.
+//! Password rules (NIST SP 800-63B section 5.1.1.2) and storage of new passwords.
 
 use hearth_service::error::ApiError;
 use hearth_types::PrincipalId;
@@ -10,7 +10,8 @@ use super::{Aegis, invalid, random};
 use crate::store::Commit;
 use crate::store::records::{PasswordRecord, VERSION, password_key};
 
-/// Digits and punctuation after a common word, such as `2024!`, count only if there are more than this.
+/// A common word is still refused if it is followed by at most this many digits and punctuation marks, such
+/// as `2024!`.
 const MAX_TRIVIAL_SUFFIX: usize = 6;
 
 fn is_common(text: &str) -> bool {

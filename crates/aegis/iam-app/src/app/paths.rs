@@ -1,5 +1,8 @@
-//! How people name subjects and places: `user/ada`, `service-account/web/deployer`, `group/ops`, `workload/service/x`;
-//! `root`, `organisation/default`, `folder/default/prod`, `project/web`; and roles by their names.
+//! Converts between IDs and the paths by which users name things.
+//!
+//! - Subjects: `user/ada`, `service-account/web/deployer`, `group/ops`, `workload/service/x`
+//! - Scopes: `root`, `organisation/default`, `folder/default/prod`, `project/web`
+//! - Roles: their names
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{FolderId, Name, OrganisationId, PrincipalId};
@@ -13,7 +16,7 @@ use super::invalid;
 use super::members::is_shard;
 use super::signin::find_user;
 
-/// The same text for a thing that does not exist and one that the caller may not see.
+/// Returns the 404 error, which is the same for a missing object and one that the caller may not see.
 pub(crate) fn no_such(kind: &str, name: &str) -> ApiError {
     ApiError::new(
         ErrorKind::NotFound,
@@ -21,7 +24,7 @@ pub(crate) fn no_such(kind: &str, name: &str) -> ApiError {
     )
 }
 
-/// A user or a group is known by its name and by its label.
+/// Returns whether `name` matches the full name or the label of a user or group.
 pub(super) fn is_named(snapshot: &Snapshot, id: PrincipalId, label: &Name, name: &FoldedName) -> bool {
     let full = || snapshot.profile(id).and_then(|profile| profile.name.as_deref());
     label.as_str() == name.as_str() || full().is_some_and(|full| name.matches(full))
@@ -37,7 +40,8 @@ pub(crate) fn find_group<'a>(snapshot: &'a Snapshot, name: &str) -> Option<(Prin
     groups.find(|(id, group)| is_named(snapshot, *id, &group.name, &name))
 }
 
-/// The users who may have this key.
+/// Returns the users that the index lists under `key`. They are only candidates: the caller must check for a
+/// real match.
 pub(super) fn users_by<'a>(
     snapshot: &'a Snapshot,
     key: IndexKey<'_>,
@@ -49,9 +53,9 @@ pub(super) fn users_by<'a>(
     all.filter(|(_, one)| one.kind == PrincipalKind::User)
 }
 
-/// The user who has this address, if it is verified.
+/// Finds the user with this verified email address.
 pub(crate) fn find_by_email<'a>(snapshot: &'a Snapshot, email: &str) -> Option<(PrincipalId, &'a Principal)> {
-    // Only ASCII case is ignored: under Unicode folding, other mailboxes than the user's would match.
+    // Ignore only ASCII case. With Unicode folding, mailboxes other than the user's would match.
     let is_same = |stored: &str| stored.eq_ignore_ascii_case(email.trim());
     users_by(snapshot, IndexKey::Email(&email.trim().to_ascii_lowercase())).find(|(id, _)| {
         let profile = snapshot.profile(*id).filter(|profile| profile.email_verified);
@@ -143,7 +147,7 @@ pub(crate) fn find_organisation(snapshot: &Snapshot, name: &str) -> Option<Organ
     all.find(|(_, one)| one.name.as_str() == name).map(|(id, _)| id)
 }
 
-/// The organisation that a place lies in.
+/// Returns the organisation that contains a scope.
 pub(crate) fn organisation_of(snapshot: &Snapshot, node: Node) -> Option<OrganisationId> {
     let chain = snapshot.world().chain(node)?;
     chain.into_iter().find_map(|node| match node {
@@ -162,7 +166,7 @@ pub(crate) fn find_folder<'a>(
     all.find(|(id, folder)| folder.name.as_str() == name && is_here(*id))
 }
 
-/// A role by its name.
+/// Resolves the name of a built-in or custom role.
 pub(crate) fn parse_role(snapshot: &Snapshot, name: &str) -> Result<RoleRef, ApiError> {
     if let Ok(role) = name.parse::<Role>() {
         return Ok(RoleRef::BuiltIn(role));
@@ -186,7 +190,7 @@ pub(crate) fn role_name(snapshot: &Snapshot, role: RoleRef) -> String {
     }
 }
 
-/// What decided, as answers say it.
+/// Formats the policy entry behind a decision, for API responses and audit records.
 pub(crate) fn reason(by: &PolicyRef) -> String {
     match by {
         PolicyRef::Binding(id) => format!("binding/{id}"),
@@ -224,7 +228,7 @@ pub(crate) fn subject_path(snapshot: &Snapshot, subject: &Subject) -> String {
         Subject::Group(id) => snapshot.name_of(*id).map(|name| format!("group/{name}")),
         Subject::Workload(path) => Some(format!("workload/{path}")),
     }
-    // What was deleted is shown by its id.
+    // A deleted subject is shown by its ID.
     .unwrap_or_else(|| subject.to_string())
 }
 

@@ -23,7 +23,7 @@ fn folder_view(snapshot: &Snapshot, id: FolderId, folder: &Folder) -> FolderView
     }
 }
 
-/// An invisible place reads as one that does not exist.
+/// Maps a denial to an error, reporting a scope that the caller cannot see as missing.
 fn hidden(missing: impl Fn() -> ApiError) -> impl Fn(Denied) -> ApiError {
     move |denied| match denied {
         Denied::Invisible => missing(),
@@ -42,10 +42,7 @@ impl Aegis {
         )
     }
 
-    /// The folders of an organisation that the caller may see.
-    ///
-    /// # Errors
-    /// 404.
+    /// Lists the folders of an organisation that the caller may see.
     pub fn folders(&self, context: &OpContext, organisation: &str) -> Result<Vec<FolderView>, ApiError> {
         let snapshot = self.authorizer().snapshot();
         let missing = || no_such("organisation", organisation);
@@ -65,10 +62,7 @@ impl Aegis {
             .collect())
     }
 
-    /// One folder.
-    ///
-    /// # Errors
-    /// 404.
+    /// Gets a folder by name.
     pub fn folder(
         &self,
         context: &OpContext,
@@ -80,7 +74,7 @@ impl Aegis {
         Ok(folder_view(&snapshot, id, folder))
     }
 
-    /// The place that a folder, or a project, is put into.
+    /// Resolves the parent scope for a new or moved folder or project. The caller must be able to see it.
     fn destination(
         &self,
         context: &OpContext,
@@ -106,10 +100,10 @@ impl Aegis {
         }
     }
 
-    /// Makes a folder.
+    /// Creates a folder.
     ///
     /// # Errors
-    /// As every change; 412 when it would nest too deep.
+    /// 412 if folders would be nested too deeply.
     pub async fn create_folder(
         &self,
         context: &OpContext,
@@ -146,10 +140,10 @@ impl Aegis {
         .await
     }
 
-    /// Moves a folder with all that lies in it, inside its organisation.
+    /// Moves a folder and its contents within its organisation.
     ///
     /// # Errors
-    /// As every change; 403 also when somebody would get by it what the caller does not hold.
+    /// 403 if the move would give any subject a permission that the caller does not hold.
     pub async fn move_folder(
         &self,
         context: &OpContext,
@@ -200,10 +194,10 @@ impl Aegis {
         }
     }
 
-    /// Removes an empty folder with what is bound and denied on it.
+    /// Deletes an empty folder.
     ///
     /// # Errors
-    /// As every change; 412 when something lies in it or stands on it.
+    /// 412 if it contains folders or projects, or has role bindings or deny policies.
     pub async fn delete_folder(
         &self,
         context: &OpContext,
@@ -240,8 +234,8 @@ impl Aegis {
     /// Moves a project to another folder or organisation.
     ///
     /// # Errors
-    /// As every change; 403 also when somebody would get by it what the caller does not hold, or when the project
-    /// would leave a guard-rail that the caller does not rule.
+    /// 403 if the move would give any subject a permission that the caller does not hold, or would take the
+    /// project out of a deny policy that the caller does not administer.
     pub async fn move_project(
         &self,
         context: &OpContext,

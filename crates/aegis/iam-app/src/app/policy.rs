@@ -1,4 +1,4 @@
-//! Bindings.
+//! Role bindings: listing, creation and deletion.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::BindingId;
@@ -14,7 +14,7 @@ use super::paths::{binding_view, no_such, parse_place, parse_role, parse_subject
 use super::{Aegis, Revised, invalid, quotas};
 use crate::store::Commit;
 
-/// A denial for a place: an invisible one looks like one that does not exist.
+/// Maps a denial on a scope to an error, reporting a scope that the caller cannot see as missing.
 pub(super) fn place_denied(path: &str) -> impl Fn(Denied) -> ApiError + '_ {
     move |denied| match denied {
         Denied::Invisible => no_such("scope", path),
@@ -23,7 +23,7 @@ pub(super) fn place_denied(path: &str) -> impl Fn(Denied) -> ApiError + '_ {
 }
 
 impl Aegis {
-    /// Who the caller is and what is bound to them.
+    /// Returns the caller's identity, role bindings and visible projects.
     #[must_use]
     pub fn whoami(&self, context: &OpContext) -> WhoAmI {
         let snapshot = self.authorizer().snapshot();
@@ -42,10 +42,7 @@ impl Aegis {
         }
     }
 
-    /// The bindings on a place itself (not those above it).
-    ///
-    /// # Errors
-    /// 403, 404.
+    /// Lists the role bindings on a scope, without inherited ones.
     pub fn bindings(&self, context: &OpContext, on: &str) -> Result<Vec<BindingView>, ApiError> {
         let snapshot = self.authorizer().snapshot();
         let node = parse_place(&snapshot, on)?;
@@ -59,7 +56,7 @@ impl Aegis {
     /// Grants a role.
     ///
     /// # Errors
-    /// As every change; 403 when the caller does not hold the role's permissions itself.
+    /// 403 if the caller does not hold the role's permissions.
     pub async fn create_binding(
         &self,
         context: &OpContext,
@@ -88,7 +85,7 @@ impl Aegis {
                 ));
             }
             quotas::admit(&limits, snapshot.world(), node, ResourceKind::RoleBindings)
-                // A tenant's bindings must not keep out those of a cluster administrator.
+                // A tenant that uses up the quota must not block a cluster administrator's bindings.
                 .or_else(|full| {
                     context
                         .check("vmc.quota.set", &Node::Root.as_resource())
@@ -107,10 +104,10 @@ impl Aegis {
         .await
     }
 
-    /// Takes a grant away.
+    /// Deletes a role binding.
     ///
     /// # Errors
-    /// As every change; 412 for the last administrator of the cluster.
+    /// 412 for the last administrator of the cluster.
     pub async fn delete_binding(&self, context: &OpContext, id: &str) -> Result<Revised<()>, ApiError> {
         let missing = || no_such("binding", id);
         let parsed: BindingId = id.parse().map_err(|_| missing())?;
@@ -119,7 +116,7 @@ impl Aegis {
             context
                 .check("iam.binding.delete", &binding.node.as_resource())
                 .map_err(|denied| match denied {
-                    // Whoever may not list the bindings of the place learns nothing of this one.
+                    // A caller who may not list the scope's bindings must not learn that this one exists.
                     Denied::Invisible => missing(),
                     Denied::Forbidden { .. }
                         if context
@@ -153,7 +150,7 @@ impl Aegis {
     }
 }
 
-/// A binding as it is asked for; it binds nothing yet.
+/// Validates a requested binding and resolves its names, without storing it.
 pub(super) fn checked_binding(
     snapshot: &Snapshot,
     id: BindingId,
@@ -171,7 +168,8 @@ pub(super) fn checked_binding(
     })
 }
 
-/// Whether no user but through this binding is administrator of the root. Only users count: a group may be empty.
+/// Returns whether this is the only unconditional binding that makes an enabled user an administrator of the
+/// root scope. Groups do not count, because they may be empty.
 fn is_last_admin(snapshot: &Snapshot, id: BindingId) -> bool {
     let world = snapshot.world();
     let is_root_admin = |binding: &&iam_authz::Binding| {

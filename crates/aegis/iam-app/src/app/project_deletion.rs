@@ -26,10 +26,10 @@ use crate::store::records::VERSION;
 use crate::store::user_records::DeletedProjectRecord;
 use crate::store::{Commit, StoreError};
 
-/// A deletion that has not finished after this long was interrupted.
+/// A deletion that has not finished within this time is considered interrupted.
 const CLOSING_LIMIT_MS: u64 = 30_000;
 
-/// The most bytes of role bindings that a deleted project keeps: about 3000 without conditions.
+/// Maximum size of the role bindings saved for a deleted project: about 3000 bindings without conditions.
 const MAX_SAVED_BYTES: usize = 768 << 10;
 
 /// The value at [`closed_key`].
@@ -49,7 +49,7 @@ fn close(commit: Commit, project: ProjectId) -> Commit {
     )
 }
 
-/// As many of a project's role bindings as one transaction removes.
+/// Returns the removals of as many of a project's role bindings as fit into one transaction.
 fn binding_removals(world: &World, project: ProjectId) -> impl Iterator<Item = Change> {
     let bindings = world
         .bindings()
@@ -63,7 +63,8 @@ fn in_use(message: &str) -> ApiError {
     ApiError::new(ErrorKind::FailedPrecondition, message).hint("delete those first")
 }
 
-/// Deletes the role bindings on a scope. Deny policies are ruled from above, so they must be gone already.
+/// Deletes the role bindings on a scope. Deny policies are administered from a higher scope, so they must
+/// have been deleted already.
 fn without_policy(commit: Commit, world: &World, node: Node) -> Result<Commit, ApiError> {
     let bindings: Vec<_> = world.bindings().filter(|binding| binding.node == node).collect();
     if bindings.len() > MAX_BINDINGS_GONE || world.denies().any(|deny| deny.node == node) {
@@ -76,10 +77,11 @@ fn without_policy(commit: Commit, world: &World, node: Node) -> Result<Commit, A
 }
 
 impl Aegis {
-    /// Deletes a project with its role bindings. With `force`, other services are not asked for its resources.
+    /// Deletes a project with its role bindings. With `force`, other services are not asked whether it still
+    /// has resources.
     ///
     /// # Errors
-    /// As every change; 412 unless it is empty; 503 if a service cannot tell.
+    /// 412 unless the project is empty; 503 if a service does not respond.
     #[hearth_service::boxed]
     pub async fn delete_project(
         &self,
@@ -92,7 +94,9 @@ impl Aegis {
         let deleted = if force {
             self.remove_project(context, name, id, Commit::default()).await
         } else {
-            // A project that is plainly in use is never closed.
+            // Check first, so that a project in use is not closed needlessly. Check again after closing,
+            // because a resource may have been created in between. The guard makes the deletion fail if the
+            // project has been reopened since.
             self.check_empty(name, id).await?;
             let closed_at = self.store().commit(close(Commit::default(), id)).await?;
             let deleted = match self.check_empty(name, id).await {
@@ -112,7 +116,7 @@ impl Aegis {
             }
             deleted
         };
-        // Also after an error that leaves the outcome unknown.
+        // An error can leave the outcome unknown, so also clean up if the project is gone.
         if self.authorizer().project_by_id(id).is_none() || deleted.is_ok() {
             self.announce_project_change().await;
             self.remove_dangling_bindings(context, id).await?;
@@ -153,7 +157,8 @@ impl Aegis {
 
     fn deletable(&self, context: &OpContext, snapshot: &Snapshot, name: &str) -> Result<ProjectId, ApiError> {
         let (project, _) = self.checked_project(context, "iam.project.delete", name)?;
-        // A project's own administrator must not hide running VMs from those above.
+        // Also require the permission on the parent, so that a project's own administrator cannot hide
+        // running VMs from higher-level administrators.
         let parent = snapshot
             .world()
             .parent(Node::Project(project.id))
@@ -251,9 +256,6 @@ impl Aegis {
     }
 
     /// Reopens the projects whose deletion was interrupted, or that an older release has restored.
-    ///
-    /// # Errors
-    /// When the store does not respond.
     pub async fn reopen_projects(&self) -> Result<(), StoreError> {
         for stored in self.store().list(CLOSED_PROJECTS).await? {
             let id = stored
@@ -272,7 +274,7 @@ impl Aegis {
     /// Deletes an empty organisation with its role bindings.
     ///
     /// # Errors
-    /// As every change; 412 for `default` and for one that is not empty.
+    /// 412 for the organisation `default`, or if the organisation is not empty.
     pub async fn delete_organisation(
         &self,
         context: &OpContext,

@@ -1,4 +1,4 @@
-//! Calls to the services that store resources of projects.
+//! Calls to the services that store projects' resources.
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
@@ -24,7 +24,7 @@ const HINT: &str = "`hearth status` shows which services are down";
 pub(super) struct Services {
     /// Aegis's certificate, and each role's `host:port` addresses.
     endpoints: OnceLock<(Identity, BTreeMap<String, Vec<String>>)>,
-    /// A service has missed a deletion or a restore.
+    /// Notified when a service has missed a project's deletion or restoration.
     out_of_sync: Notify,
 }
 
@@ -83,7 +83,7 @@ async fn send(
 }
 
 impl Aegis {
-    /// Names the services that the cluster runs. Only the first call counts.
+    /// Sets the endpoints of the services that the cluster runs. Later calls are ignored.
     pub fn connect_services(&self, identity: Identity, endpoints: BTreeMap<String, Vec<String>>) {
         self.inner
             .services
@@ -103,6 +103,7 @@ impl Aegis {
             .collect()
     }
 
+    /// Sends `call` concurrently to every service that it concerns, and collects the responses and errors.
     #[hearth_service::boxed]
     pub(super) async fn ask_services(&self, call: Call) -> Result<Responses, ApiError> {
         let mut all = Responses::default();
@@ -141,7 +142,7 @@ impl Aegis {
         Ok(all)
     }
 
-    /// What keeps a project from being deleted. A service that does not respond is an error.
+    /// Returns the resources that prevent a project's deletion. Fails if a service does not respond.
     pub(super) async fn blocking_resources(
         &self,
         project: ProjectId,
@@ -158,10 +159,11 @@ impl Aegis {
         Ok(resources)
     }
 
-    /// Makes every service free the names of deleted projects, and serve restored ones under theirs.
+    /// Tells every service to release the names of deleted projects, and to serve restored projects under
+    /// their names.
     ///
     /// # Errors
-    /// 503 unless all have finished.
+    /// 503 unless all services have finished.
     #[hearth_service::boxed]
     pub async fn sync_project_names(&self) -> Result<(), ApiError> {
         let deleted = self
@@ -176,7 +178,8 @@ impl Aegis {
             .map(drop)
     }
 
-    /// The same after a committed change. If it fails or the request is cancelled, the background task takes over.
+    /// Runs [`Self::sync_project_names`] after a committed change. If that fails or the request is cancelled,
+    /// the background task retries.
     pub(super) async fn announce_project_change(&self) {
         struct Unfinished<'a>(Option<&'a Notify>);
         impl Drop for Unfinished<'_> {

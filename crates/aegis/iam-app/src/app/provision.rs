@@ -1,5 +1,6 @@
-//! Turns the wanted state of a user or a group into writes. The API, imports, SCIM, LDAP and federation all go through
-//! here, so names and addresses follow one set of rules. Permissions are the caller's business.
+//! Converts the desired state of a user or group into store writes. The API, imports, SCIM, LDAP and
+//! federation all use this module, so names and email addresses follow one set of rules. The caller is
+//! responsible for permission checks.
 
 use std::collections::BTreeMap;
 
@@ -16,22 +17,22 @@ use super::signin::find_user;
 use super::{invalid, now_ms};
 use crate::store::{Commit, StoreError};
 
-/// The longest display name, in characters.
+/// Maximum length of a free-text field such as the display name, in characters.
 const MAX_TEXT_LENGTH: usize = 200;
 
-/// A user as it should be.
+/// The desired state of a user.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct UserSpec {
     pub(crate) name: String,
     pub(crate) disabled: bool,
-    /// End all sessions and API keys even if `disabled` stays.
+    /// Revokes all sessions and API keys even if `disabled` does not change.
     pub(crate) revoke_tokens: bool,
-    /// A new user's ID comes from outside, so a deleted user may have had it.
+    /// The new user's ID was imported, so a deleted user may have had the same one.
     pub(crate) has_imported_id: bool,
     pub(crate) profile: ProfileRecord,
 }
 
-/// A group as it should be.
+/// The desired state of a group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupSpec {
     pub name: String,
@@ -51,7 +52,7 @@ pub(crate) struct ExternalUser {
 }
 
 impl UserSpec {
-    /// The user as it is; empty if there is none.
+    /// Returns the user's current state, or an empty spec if the user does not exist.
     pub(crate) fn of(snapshot: &Snapshot, id: PrincipalId) -> Self {
         Self {
             name: snapshot.name_of(id).unwrap_or_default().to_owned(),
@@ -62,7 +63,7 @@ impl UserSpec {
         }
     }
 
-    /// Sets an address that an administrator vouches for.
+    /// Sets the email address. A new address counts as verified, because an administrator supplied it.
     pub(crate) fn set_email(&mut self, email: Option<String>) {
         if self.profile.email != email {
             self.profile.email = email;
@@ -70,7 +71,9 @@ impl UserSpec {
         }
     }
 
-    /// Makes the address unverified while it is another user's: it then neither signs in nor receives reset links.
+    /// Marks the address as unverified while another user has it. It then cannot be used to sign in or to
+    /// receive reset links. `shared_email` remembers that it was confirmed, so that it can become verified
+    /// again later.
     pub(crate) fn share_email(&mut self, snapshot: &Snapshot, id: PrincipalId) {
         let is_free = |email: &str| refuse_taken_email(snapshot, id, email).is_ok();
         let profile = &mut self.profile;
@@ -82,7 +85,8 @@ impl UserSpec {
             .filter(|_| is_confirmed && !profile.email_verified);
     }
 
-    /// Takes over a provider's profile. An unusable value is dropped: it must not keep the user from signing in.
+    /// Copies a provider's profile. Invalid values are dropped, because they must not prevent the user from
+    /// signing in.
     pub(crate) fn adopt(&mut self, snapshot: &Snapshot, id: PrincipalId, user: &ExternalUser) {
         let usable = |text: &Option<String>| clean_text("name", text.as_deref()).unwrap_or_default();
         self.profile.display_name = usable(&user.display_name);
@@ -96,7 +100,8 @@ impl UserSpec {
 }
 
 impl GroupSpec {
-    /// The group as it is, without members that were deleted; empty if there is none.
+    /// Returns the group's current state without deleted members, or an empty spec if the group does not
+    /// exist.
     pub(crate) fn of(snapshot: &Snapshot, id: PrincipalId) -> Self {
         let members = members(snapshot.world(), id);
         let exists = |member: &&Subject| member.id().is_some_and(|id| snapshot.name_of(id).is_some());
@@ -108,7 +113,8 @@ impl GroupSpec {
     }
 }
 
-/// Trims free text; an empty one is none. Control characters could forge lines, and bidirectional ones reorder them.
+/// Trims and validates free text; empty text becomes `None`. Control characters are refused because they
+/// could forge lines of output, and bidirectional controls because they could reorder text.
 pub(super) fn clean_text(what: &str, text: Option<&str>) -> Result<Option<String>, ApiError> {
     let text = text.unwrap_or_default().trim();
     let is_control =
@@ -121,7 +127,7 @@ pub(super) fn clean_text(what: &str, text: Option<&str>) -> Result<Option<String
     Ok((!text.is_empty()).then(|| text.to_owned()))
 }
 
-/// Trims and validates an email address; an empty one is none.
+/// Trims and validates an email address; an empty one becomes `None`.
 pub(super) fn clean_email(text: Option<&str>) -> Result<Option<String>, ApiError> {
     let text = text.unwrap_or_default().trim();
     if text.is_empty() {
@@ -147,7 +153,8 @@ fn refuse_taken_email(snapshot: &Snapshot, id: PrincipalId, email: &str) -> Resu
     }
 }
 
-/// The name as it is stored and its label, unless another user or group has that name or one that looks like it.
+/// Validates a name, and returns its stored form and its label. Fails if another user or group has the same
+/// name or a confusable one.
 fn claim_name(
     snapshot: &Snapshot,
     id: PrincipalId,
@@ -193,13 +200,13 @@ fn claim_name(
     }
 }
 
-/// Updates the time of the last change, if the profile keeps one.
+/// Updates the modification time, if the profile has one.
 fn touch(profile: &mut ProfileRecord) {
     profile.modified_ms = profile.modified_ms.map(|_| now_ms());
 }
 
 impl Commit {
-    /// Whether it writes nothing.
+    /// Returns whether the commit has no writes.
     pub fn is_empty(&self) -> bool {
         self.puts.is_empty()
             && self.deletes.is_empty()
@@ -247,7 +254,7 @@ impl Commit {
         })
     }
 
-    /// Creates a user, or writes what differs.
+    /// Creates a user, or writes the records that change.
     pub(crate) fn put_user(
         mut self,
         snapshot: &Snapshot,
@@ -273,7 +280,8 @@ impl Commit {
             Some(email) if profile.email_verified => refuse_taken_email(snapshot, id, email)?,
             _ => profile.email_verified = false,
         }
-        // Above every epoch that an earlier holder of the ID had, whose credentials must stay void.
+        // An imported ID starts above every epoch of its earlier holders, whose credentials must stay
+        // invalid.
         let first_epoch = if spec.has_imported_id { now_ms() } else { 1 };
         let revokes = |old: &Principal| spec.revoke_tokens || old.disabled != spec.disabled;
         let user = Principal {
@@ -291,7 +299,7 @@ impl Commit {
         Ok((self.put_profile(snapshot, id, profile)?, user))
     }
 
-    /// Creates a group, or writes what differs.
+    /// Creates a group, or writes the records that change.
     pub fn put_group(
         mut self,
         snapshot: &Snapshot,
@@ -348,7 +356,7 @@ impl Commit {
         self.put_user(snapshot, id, &spec)
     }
 
-    /// Updates such a user's profile. The name stays.
+    /// Updates the profile of another identity provider's user. The name is not changed.
     pub(crate) fn update_external_user(
         self,
         snapshot: &Snapshot,
@@ -357,13 +365,13 @@ impl Commit {
     ) -> Self {
         let mut spec = UserSpec::of(snapshot, id);
         spec.adopt(snapshot, id, user);
-        // A profile that a newer build wrote stays as it is.
+        // A profile that a newer build wrote is left unchanged.
         self.clone()
             .put_profile(snapshot, id, spec.profile)
             .unwrap_or(self)
     }
 
-    /// Adds a user to the groups that map to true and removes it from the others of `wanted`.
+    /// Adds the user to the groups that are mapped to true, and removes the user from those mapped to false.
     pub(crate) fn set_memberships(
         mut self,
         snapshot: &Snapshot,

@@ -1,4 +1,7 @@
-//! The default quota and projects' own limits. Each service enforces those of its kinds.
+//! The default quota and per-project limits. Each service enforces the limits for its own resource kinds.
+//!
+//! A floor is a per-project minimum for a default limit. It keeps a new or lowered default from falling below
+//! what the project already uses.
 
 use std::collections::BTreeMap;
 
@@ -18,12 +21,12 @@ use crate::store::{Commit, StoreError};
 
 const GET: &str = "vmc.quota.get";
 const SET: &str = "vmc.quota.set";
-/// Exists once the projects that predate the default quota have their floors.
+/// This key exists once floors have been set for the projects that predate the default quota.
 const MIGRATED_KEY: &str = "/aegis/v1/migrations/default-quota";
-/// Such a project may grow to this multiple of its usage.
+/// A project that predates the default quota may grow to this multiple of its usage.
 const UPGRADE_HEADROOM: u64 = 2;
 
-/// Counts a kind that Aegis stores.
+/// Counts a project's resources of a kind that Aegis stores. Returns `None` for other kinds.
 fn count(world: &World, project: ProjectId, kind: ResourceKind) -> Option<usize> {
     let node = Node::Project(project);
     Some(match kind {
@@ -37,7 +40,7 @@ fn count(world: &World, project: ProjectId, kind: ResourceKind) -> Option<usize>
     })
 }
 
-/// Checks that a scope, if it is a project, has room for one more.
+/// Checks that the project's quota allows one more resource of this kind. Other scopes have no quota.
 pub(super) fn admit(limits: &Limits, world: &World, scope: Node, kind: ResourceKind) -> Result<(), ApiError> {
     match scope {
         Node::Project(project) => limits.admit_one(kind, count(world, project, kind).unwrap_or(0)),
@@ -45,7 +48,7 @@ pub(super) fn admit(limits: &Limits, world: &World, scope: Node, kind: ResourceK
     }
 }
 
-/// Returns the kinds that an update names.
+/// Validates an update, and returns the resource kinds that it names.
 fn validate(update: &ResourceQuotasUpdate, project: Option<&str>) -> Result<Vec<ResourceKind>, ApiError> {
     let mut kinds = Vec::new();
     for name in update.limits.keys().chain(&update.unlimited).chain(&update.reset) {
@@ -108,7 +111,7 @@ impl Aegis {
         Ok(Limits::new(defaults.0, own.0))
     }
 
-    /// The limits for [`admit`] at the scope with this path.
+    /// Returns the limits to pass to [`admit`] for the scope with this path.
     pub(super) async fn limits_at(&self, scope: &str) -> Result<Limits, ApiError> {
         match parse_place(&self.authorizer().snapshot(), scope) {
             Ok(Node::Project(project)) => self.limits(project).await,
@@ -116,7 +119,7 @@ impl Aegis {
         }
     }
 
-    /// A project's usage in all services, in the order of the table.
+    /// Returns a project's usage in all services, sorted by resource kind.
     pub(super) async fn usage(
         &self,
         project: ProjectId,
@@ -157,10 +160,7 @@ impl Aegis {
         Ok(shown)
     }
 
-    /// A project's limits and usage, or with `None` the default quota.
-    ///
-    /// # Errors
-    /// 403, 404, 503.
+    /// Returns a project's limits and usage, or the default quota if `project` is `None`.
     #[hearth_service::boxed]
     pub async fn quotas(
         &self,
@@ -174,10 +174,10 @@ impl Aegis {
         self.show_quotas(id).await
     }
 
-    /// Changes a project's limits, or with `None` the default quota.
+    /// Changes a project's limits, or the default quota if `project` is `None`.
     ///
     /// # Errors
-    /// 400, 403, 404; 503 if a default is lowered while a service cannot report the usage.
+    /// 503 if a default is lowered while a service cannot report its usage.
     #[hearth_service::boxed]
     pub async fn update_quotas(
         &self,
@@ -204,6 +204,7 @@ impl Aegis {
             let old = Limits::new(record.clone(), QuotaRecord::default());
             apply(update, &mut record);
             let new = Limits::new(record, QuotaRecord::default());
+            // For each lowered default, first protect the projects that already use more.
             kinds.retain(|kind| new.get(*kind).unwrap_or(u64::MAX) < old.get(*kind).unwrap_or(u64::MAX));
             self.set_floors(&by, Some(&new), &kinds, 1).await?;
         }
@@ -239,7 +240,8 @@ impl Aegis {
         Err(StoreError::Conflict.into())
     }
 
-    /// Keeps `defaults`, or else the current ones, from falling below `headroom` times what each project uses.
+    /// Sets a floor of `headroom` times the usage for every project whose default limit would be below that.
+    /// The limits come from `defaults`, or from the current default quota if it is `None`.
     async fn set_floors(
         &self,
         by: &Acting,
@@ -306,7 +308,7 @@ impl Aegis {
         })
     }
 
-    /// Once per cluster, gives room to the projects that grew before there was a default quota.
+    /// Sets floors for the projects that predate the default quota. Runs once per cluster.
     ///
     /// # Errors
     /// 503 until every service responds.
@@ -316,14 +318,14 @@ impl Aegis {
             return Ok(());
         }
         self.catch_up().await?;
-        // Images had their limit before.
+        // Image storage already had a limit before the default quota existed.
         let mut kinds = self.offered_kinds();
         kinds.retain(|kind| *kind != ResourceKind::ImageBytes);
         match self
             .set_floors(&Acting::itself(), None, &kinds, UPGRADE_HEADROOM)
             .await
         {
-            // A backup target may be gone for good.
+            // A backup target may be permanently unreachable, which must not block the migration.
             Err(error) if error.kind == ErrorKind::FailedPrecondition => tracing::warn!(
                 error = error.message,
                 "the default quota applies regardless of this usage"

@@ -5,10 +5,11 @@
 //! | the current one | a new successor |
 //! | the previous one, within 10 s | the same successor: a parallel request, or an immediate retry |
 //! | the previous one, within 5 min, at most twice | a new successor, which supersedes the one that was lost |
-//! | any other | reuse: the family ends |
+//! | any other | reuse: the family is revoked |
 //!
-//! A late retry gets a new successor so that a thief and the owner share a family only while they refresh within 10 s of
-//! each other: whoever holds a superseded token ends it, by a refresh or by signing out.
+//! A late retry gets a new successor, so a thief and the owner can share a family only while they refresh
+//! within 10 s of each other. Otherwise one of them holds a superseded token, and revokes the family with the
+//! next refresh or sign-out.
 
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ use super::ms;
 use crate::store::records::Rotation;
 
 const PARALLEL_GRACE: Duration = Duration::from_secs(10);
-/// Counted from the token's first use.
+/// Time in which a token may be retried, counted from its first use.
 const RETRY_GRACE: Duration = Duration::from_secs(5 * 60);
 const MAX_LATE_RETRIES: u32 = 2;
 
@@ -30,15 +31,16 @@ pub(super) struct Family<'a> {
     pub(super) rotation: Option<&'a Rotation>,
 }
 
-/// An accepted refresh.
+/// The result of an accepted refresh.
 pub(super) struct Refreshed {
     pub(super) next: Secret,
-    /// To be stored with the hash of `next`. `None` if both are stored already.
+    /// The rotation to store along with the hash of `next`; `None` if both are already stored.
     pub(super) rotation: Option<Rotation>,
 }
 
 impl Family<'_> {
-    /// The successor of `given`, or `None` if this is reuse. `salt` must be random.
+    /// Returns the successor of the presented token, or `None` if the token is being reused. `salt` must be
+    /// random.
     pub(super) fn refresh(&self, given: &Secret, now_ms: u64, salt: [u8; 16]) -> Option<Refreshed> {
         let mut rotation = Rotation {
             previous: given.hash(),
@@ -66,14 +68,15 @@ impl Family<'_> {
         })
     }
 
-    /// The rotation that replaced `given`, while it may be repeated.
+    /// Returns the rotation that replaced the presented token, if that token may still be retried.
     fn replaced(&self, given: &Secret, now_ms: u64) -> Option<&Rotation> {
         let last = self.rotation?;
         let may_retry = now_ms < last.retry_until_ms && last.late_retries < MAX_LATE_RETRIES;
         (last.previous.matches(&given.hash()) && (now_ms < last.until_ms || may_retry)).then_some(last)
     }
 
-    /// Deriving it takes both the previous token and the stored salt.
+    /// Derives the next token. This requires both the previous token and the stored salt, so neither is
+    /// sufficient alone.
     fn successor(&self, previous: &Secret, salt: &[u8]) -> Secret {
         let tag = hmac::sign(
             &hmac::Key::new(hmac::HMAC_SHA256, salt),

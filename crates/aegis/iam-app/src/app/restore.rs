@@ -1,8 +1,11 @@
-//! A store that was restored from a backup brings back nothing that was taken away since (decision 0063).
+//! Prevents a restore from backup from reviving revoked permissions and credentials (decision 0063).
+//!
+//! Each server keeps a *revocation snapshot* outside Chainfire: a sealed file with the latest identity and
+//! policy records. A restore is detected by a changed Chainfire cluster ID.
 //!
 //! ```text
-//!  another cluster id ──> sign-ins end ─┬─ this server has a witness ──> rights and credentials are as it saw them last
-//!                                       └─ it has none ────────────────> keys, secrets and the signing key are void
+//!  new cluster ID ──> all sessions end ─┬─ usable snapshot ──> permissions and credentials are reset to it
+//!                                       └─ none ─────────────> keys, secrets and the signing key are revoked
 //! ```
 
 use std::collections::BTreeMap;
@@ -38,7 +41,8 @@ use crate::store::user_records::{
 };
 use crate::store::{Commit, FORMAT, StoreError};
 
-/// What says who somebody is and what they may do. A record of that kind under a new prefix belongs here.
+/// Key prefixes of the records that define identities and permissions, which the revocation snapshot
+/// contains. Any new prefix for such records must be added here.
 const LASTING: [&str; 20] = [
     USER_DATA,
     PUBLIC_PREFIX,
@@ -61,7 +65,7 @@ const LASTING: [&str; 20] = [
     PROVIDERS,
     LINKS,
 ];
-/// What people get again by signing in.
+/// Key prefixes of sign-in state. It is deleted after a restore, because users can simply sign in again.
 const SIGN_INS: [&str; 9] = [
     USER_LINKS,
     SESSIONS,
@@ -73,41 +77,45 @@ const SIGN_INS: [&str; 9] = [
     CLIENT_DEVICES,
     USER_CODES,
 ];
-/// What the file is sealed for.
+/// The purpose label with which the file is sealed.
 const SEALED_FOR: &str = "witness";
-/// Records that change in one transaction; a group can have 60 KiB, and a request 1.5 MiB.
+/// Number of records changed per transaction. A group record can take 60 KiB, and a request is limited to 1.5
+/// MiB.
 const TOGETHER: usize = 20;
 
-/// `hearth cluster restore` leaves this file beside the witness: the operator trusts the backup's credentials.
+/// Marker file that `hearth cluster restore` leaves next to the snapshot if the operator trusts the backup's
+/// credentials.
 const KEEP_CREDENTIALS: &str = "keep-credentials";
 
-/// Every sign-in outdates the file, which is written whole. This bounds the work, however many users there are.
+/// Limit on the average write rate. Every sign-in outdates the file, which is always rewritten in full, so
+/// this bounds the work for any number of users.
 const BYTES_PER_SECOND: u64 = 512 << 10;
 
 type Records = BTreeMap<String, Value>;
 
-/// What a server knows apart from the store.
+/// A server's revocation snapshot file, and the state that paces its rewrites.
 #[derive(Debug)]
 pub struct Witness {
     file: PathBuf,
     authority: Option<Authority>,
-    /// Revision of the last act in the audit trail when the file was written.
+    /// Revision of the audit log's head when the file was last written.
     written_at: i64,
-    /// The file is not written again before this.
+    /// The file is not rewritten before this instant.
     paused_until: Option<Instant>,
 }
 
-/// The file, before it is sealed.
+/// The plaintext contents of the file.
 #[derive(Deserialize)]
 struct Testimony {
     cluster_id: u64,
-    /// Of the policy.
+    /// The policy generation at which the snapshot was taken.
     generation: u64,
     records: Records,
 }
 
 impl Witness {
-    /// The one in a server's data folder. `authority` is that of the machine's files, where they have its key.
+    /// Refers to the file in a server's data directory. `authority` is the CA in the node's own files, if
+    /// they include its key.
     #[must_use]
     pub fn new(data_dir: &Path, authority: Option<Authority>) -> Self {
         Self {
@@ -125,11 +133,14 @@ impl Witness {
 }
 
 impl Aegis {
-    /// Mends a store that was restored, and brings the witness up to date. Every replica does it, before it serves and then from time
-    /// to time; cut off anywhere, it begins anew.
+    /// Repairs the store if it was restored from a backup, then updates the revocation snapshot. Every
+    /// replica calls this before it serves, and then periodically.
+    ///
+    /// The new cluster ID is recorded only in the repair's last transaction, so an interrupted repair starts
+    /// over.
     ///
     /// # Errors
-    /// When the store does not answer or the file cannot be used; 409 while another replica mends.
+    /// Fails if the store is unavailable or the file cannot be used; 409 while another replica is repairing.
     pub async fn tend_witness(&self, witness: &mut Witness) -> Result<(), ApiError> {
         let cluster_id = self.store().cluster_id().await?;
         let stored = self.store().get(HOME_KEY).await?;
@@ -153,7 +164,8 @@ impl Aegis {
             let before = home
                 .or(testimony.as_ref().map(|said| said.cluster_id))
                 .unwrap_or(cluster_id);
-            // Written again as it is: every further step is guarded by this write, so one replica mends at a time.
+            // Claim the repair by rewriting the record with its old value. Every later step is guarded by
+            // this write's revision, so only one replica repairs at a time.
             let claim = Commit::default()
                 .guard(HOME_KEY, stored.map_or(0, |stored| stored.mod_revision))
                 .put(
@@ -190,6 +202,7 @@ impl Aegis {
         Ok(testimony)
     }
 
+    /// Rewrites the file if the audit log has advanced and the write rate allows it.
     async fn testify(&self, witness: &mut Witness, cluster_id: u64) -> Result<(), ApiError> {
         let at = self
             .store()
@@ -200,7 +213,8 @@ impl Aegis {
             return Ok(());
         }
         let (generation, _) = self.policy().await?;
-        // A `Testimony`, joined from the stored JSON: parsed, the records of many users take ten times the memory.
+        // Build the JSON of a `Testimony` by concatenating the stored values. Parsing the records of many
+        // users would take ten times the memory.
         let head = format!(r#"{{"v":{VERSION},"cluster_id":{cluster_id},"generation":{generation}"#);
         let mut text = head.into_bytes();
         let mut separator = "";
@@ -226,7 +240,7 @@ impl Aegis {
         witness.written_at = at;
         witness.paused_until =
             Some(Instant::now() + Duration::from_secs(bytes.len() as u64 / BYTES_PER_SECOND));
-        // The witness takes precedence from now on, so a marker that stays does no harm.
+        // The snapshot takes precedence from now on, so a leftover marker is harmless.
         let _ = std::fs::remove_file(witness.file.with_file_name(KEEP_CREDENTIALS));
         Ok(())
     }
@@ -242,6 +256,9 @@ impl Aegis {
         Ok(records)
     }
 
+    /// Resets the restored records to the saved snapshot, or revokes all keys and secrets if there is no
+    /// snapshot at least as recent as the backup. The last transaction deletes all sign-in state and records
+    /// the new cluster ID.
     async fn mend(
         &self,
         claimed: Commit,
@@ -249,7 +266,8 @@ impl Aegis {
         testimony: Option<Testimony>,
         authority: Option<&Authority>,
     ) -> Result<(), ApiError> {
-        let ((restored, _), present) = (self.policy().await?, self.lasting().await?);
+        let (restored, _) = self.policy().await?;
+        let present = self.lasting().await?;
         let (generation, wanted, how) = match testimony.filter(|said| said.generation >= restored) {
             Some(said) => (
                 said.generation,
@@ -303,7 +321,9 @@ impl Aegis {
         self.tend_signing_key().await
     }
 
-    /// What is left when nobody knows which credentials were revoked.
+    /// Returns `records` with all API keys, client and account credentials and the bootstrap token revoked,
+    /// and with a new signing key. This is the fallback when it is unknown which credentials were revoked
+    /// after the backup.
     async fn voided(
         &self,
         mut records: Records,

@@ -1,4 +1,4 @@
-//! Publishes the end of a session, so that every service refuses its access tokens.
+//! Publishes the revocation of a session or key, so that every service refuses its access tokens.
 
 use aws_lc_rs::digest::{SHA256, digest};
 use hearth_service::clock::now_s;
@@ -11,7 +11,8 @@ use super::mutate::Plan;
 use super::{Acting, Aegis};
 use crate::store::Commit;
 
-/// The ID by which tokens name their source: a session's handle, or the digest of a public key or a federated identity.
+/// Returns the ID by which tokens refer to their source: a session's handle, or the digest of a public key or
+/// a federated identity.
 pub(super) fn source_id(source: &str) -> Uuid {
     source.parse().unwrap_or_else(|_| {
         let hash = digest(&SHA256, source.as_bytes());
@@ -20,7 +21,8 @@ pub(super) fn source_id(source: &str) -> Uuid {
 }
 
 impl Commit {
-    /// Revokes the tokens of the `ended` sources, and accepts those of the `added` ones again. Part of a policy change.
+    /// Revokes the tokens of the `ended` sources, and accepts those of the `added` ones again. Must be
+    /// committed as part of a policy change.
     pub(super) fn revise_sources(
         self,
         snapshot: &Snapshot,

@@ -1,4 +1,4 @@
-//! Custom roles, guard-rails, permission boundaries.
+//! Custom roles, deny policies and permission boundaries.
 
 use std::collections::BTreeSet;
 
@@ -20,11 +20,11 @@ use super::policy::place_denied;
 use super::{Aegis, Revised, invalid, quotas};
 use crate::store::Commit;
 
-/// Most patterns of one guard-rail, and most subjects of each of its lists.
+/// Maximum number of entries in each list of a deny policy: action patterns, subjects and exceptions.
 const MAX_LISTED: usize = 64;
-/// Most custom roles in the cluster.
+/// Maximum number of custom roles in the cluster.
 const MAX_ROLES: usize = 1000;
-/// Most guard-rails in the cluster.
+/// Maximum number of deny policies in the cluster.
 const MAX_DENIES: usize = 1000;
 
 fn no_action(name: &str) -> ApiError {
@@ -33,7 +33,7 @@ fn no_action(name: &str) -> ApiError {
     )
 }
 
-/// The role with exactly these permissions.
+/// Builds a custom role with exactly these permissions, which must all exist.
 pub(super) fn with_actions(
     world: &World,
     (name, owner): (&Name, Node),
@@ -136,10 +136,8 @@ pub(super) fn checked_deny(snapshot: &Snapshot, id: DenyId, new: &NewDeny) -> Re
 }
 
 impl Aegis {
-    /// The built-in roles, and the custom ones whose owner the caller may see.
-    ///
-    /// # Errors
-    /// 401 and 503 only: everybody who is signed in may see them.
+    /// Lists the built-in roles, and the custom roles whose owner the caller may see. Every signed-in caller
+    /// may do this.
     pub fn roles(&self, context: &OpContext) -> Result<Vec<RoleView>, ApiError> {
         context.check("iam.role.list", &ResourceRef::Root)?;
         let snapshot = self.authorizer().snapshot();
@@ -168,19 +166,13 @@ impl Aegis {
         Ok(Role::ALL.into_iter().map(built_in).chain(custom).collect())
     }
 
-    /// One role.
-    ///
-    /// # Errors
-    /// 404.
+    /// Gets a role by name.
     pub fn role(&self, context: &OpContext, name: &str) -> Result<RoleView, ApiError> {
         let found = self.roles(context)?.into_iter().find(|role| role.name == name);
         found.ok_or_else(|| no_such("role", name))
     }
 
-    /// Makes a custom role. It gives nothing until it is bound.
-    ///
-    /// # Errors
-    /// As every change.
+    /// Creates a custom role. It grants nothing until it is bound.
     pub async fn create_role(
         &self,
         context: &OpContext,
@@ -245,10 +237,8 @@ impl Aegis {
             .ok_or_else(|| no_such("role", name))
     }
 
-    /// Gives a custom role its permissions. Whoever adds one must hold it everywhere where the role is bound.
-    ///
-    /// # Errors
-    /// As every change.
+    /// Replaces a custom role's permissions. To add one, the caller must hold it on every scope where the
+    /// role is bound.
     pub async fn change_role(
         &self,
         context: &OpContext,
@@ -271,10 +261,10 @@ impl Aegis {
         .await
     }
 
-    /// Removes a custom role that nothing uses.
+    /// Deletes an unused custom role.
     ///
     /// # Errors
-    /// As every change; 412 while it is bound or is somebody's boundary.
+    /// 412 while a binding or permission boundary uses the role.
     pub async fn delete_role(&self, context: &OpContext, name: &str) -> Result<Revised<()>, ApiError> {
         self.mutate(context, |snapshot| {
             let (id, _) = Self::seen_role(context, snapshot, name)?;
@@ -298,10 +288,7 @@ impl Aegis {
         .await
     }
 
-    /// The guard-rails on a place itself (not those above it).
-    ///
-    /// # Errors
-    /// 403, 404.
+    /// Lists the deny policies on a scope, without inherited ones.
     pub fn denies(&self, context: &OpContext, on: &str) -> Result<Vec<DenyView>, ApiError> {
         let snapshot = self.authorizer().snapshot();
         let node = parse_place(&snapshot, on)?;
@@ -312,10 +299,7 @@ impl Aegis {
         Ok(here.map(|deny| deny_view(&snapshot, deny)).collect())
     }
 
-    /// Puts a guard-rail on a place. It is ruled from above: the permission counts one step higher.
-    ///
-    /// # Errors
-    /// As every change.
+    /// Creates a deny policy on a scope. The caller needs the permission on the parent scope.
     pub async fn create_deny(
         &self,
         context: &OpContext,
@@ -325,7 +309,8 @@ impl Aegis {
         let id = DenyId::from_uuid(Uuid::now_v7());
         self.mutate(context, |snapshot| {
             let node = parse_place(snapshot, &new.on)?;
-            // Before anything else is looked up: whoever may not know the place learns nothing of subjects.
+            // Check this before any other lookup, so that a caller who cannot see the scope learns nothing
+            // about subjects.
             context
                 .check("iam.deny.list", &node.as_resource())
                 .map_err(place_denied(&new.on))?;
@@ -350,16 +335,14 @@ impl Aegis {
         .await
     }
 
-    /// Takes a guard-rail away.
-    ///
-    /// # Errors
-    /// As every change.
+    /// Deletes a deny policy.
     pub async fn delete_deny(&self, context: &OpContext, id: &str) -> Result<Revised<()>, ApiError> {
         let missing = || no_such("deny policy", id);
         let parsed: DenyId = id.parse().map_err(|_| missing())?;
         self.mutate(context, |snapshot| {
             let deny = snapshot.world().deny(parsed).ok_or_else(missing)?;
-            // One that cannot be read denies even this; who may delete it may.
+            // An unreadable deny policy denies even `iam.deny.list`. That permission therefore only selects
+            // the error, and is not required for the deletion.
             let change = Change::RemoveDeny(parsed);
             let listed = context.check("iam.deny.list", &deny.node.as_resource()).is_ok();
             judge(context, snapshot, &change, |denied| {
@@ -376,21 +359,18 @@ impl Aegis {
         .await
     }
 
-    /// The permission boundary of a user or a service account.
-    ///
-    /// # Errors
-    /// 400, 403, 404.
+    /// Gets the permission boundary of a user or service account.
     pub fn boundary(&self, context: &OpContext, subject: &str) -> Result<Boundary, ApiError> {
         let snapshot = self.authorizer().snapshot();
         let (subject, id) = self.checked_principal(context, &snapshot, subject, READ_PRINCIPAL)?;
         Ok(boundary_view(&snapshot, &subject, id))
     }
 
-    /// Sets or takes away the permission boundary of a user or a service account. Nobody changes their own, and whoever
-    /// changes another's must hold all that is bound to it.
+    /// Sets or removes the permission boundary of a user or service account. Callers cannot change their own
+    /// boundary, and must hold every permission that is bound to the subject.
     ///
     /// # Errors
-    /// As every change; 412 unless the current boundary `is_expected`.
+    /// 412 unless `is_expected` accepts the current boundary.
     pub async fn set_boundary(
         &self,
         context: &OpContext,
@@ -404,7 +384,7 @@ impl Aegis {
                 return Err(invalid("only users and service accounts have boundaries"));
             };
             let mut principal = snapshot.world().principal(id).ok_or_else(missing)?.clone();
-            // The permission first: the rest says whether places and roles exist.
+            // Check the permission first, because the later errors reveal whether scopes and roles exist.
             let home = principal.project.map_or(Node::Root, Node::Project);
             context
                 .check("iam.boundary.set", &home.as_resource())
@@ -454,7 +434,8 @@ impl Aegis {
     }
 }
 
-/// The permission over a guard-rail counts above the place where it stands, which the caller need not see.
+/// Maps a denial for managing a deny policy to an error. The permission is checked on the parent scope, which
+/// the caller may not be able to see.
 fn from_above(denied: Denied) -> ApiError {
     match denied {
         Denied::Stale => denied.into(),

@@ -1,4 +1,4 @@
-//! Tokens: sessions with their chain of refresh tokens, and service accounts.
+//! Token issuance for users' sessions, with their rotating refresh tokens, and for service accounts.
 //!
 //! ```text
 //!  sign-in ──> open ──refresh──> open (next token) ──refresh──> ...
@@ -31,40 +31,38 @@ use crate::store::{Commit, StoreError, Stored};
 
 /// A session that is not used for this long ends.
 const IDLE: Duration = Duration::from_secs(7 * 24 * 3600);
-/// A session ends after this in any case.
+/// Maximum lifetime of a session, even if it is in use.
 const LIFETIME: Duration = Duration::from_secs(30 * 24 * 3600);
-/// After a sign-in, a session gives tokens that make credentials for so long, in seconds.
+/// Time after a sign-in during which a session can get tokens that create credentials.
 const CREDENTIALS_FOR_S: u64 = 15 * 60;
-/// Tries against others that use the same token at the same moment.
+/// Maximum number of attempts when concurrent requests present the same refresh token.
 const MAX_TRIES: u32 = 4;
 
-/// Why there are no tokens.
+/// The reasons why a token request fails.
 #[derive(Debug, thiserror::Error)]
 pub enum SessionError {
     /// The refresh token is unknown, was used before, or its session has ended.
     #[error("the session has ended; sign in again with `hearth login`")]
     Ended,
-    /// Client id or secret are wrong.
     #[error("invalid client ID, secret or assertion")]
     Client,
-    /// A token to exchange that is not valid.
+    /// The subject token of an exchange is invalid.
     #[error("the subject token is not a valid access token or API key of this cluster")]
     Subject,
-    /// Another issuer's token, or a VM's, that opens no such account.
+    /// A token of another issuer or of a VM does not authenticate the requested service account.
     #[error(
         "the subject token is not valid, not addressed to this issuer, or not linked to the service account in `client_id`"
     )]
     Unlinked,
-    /// An audience that there are no such tokens for.
+    /// The requested audience is not supported.
     #[error("unsupported audience; omit it, or use `hearth`")]
     Target,
-    /// No token for making credentials any more.
+    /// The sign-in is too old for a token that can create credentials.
     #[error("creating credentials requires a recent sign-in; sign in again")]
     TooOld,
-    /// What an exchanged token cannot be narrowed to.
+    /// An exchanged token cannot be restricted to the requested scope.
     #[error("{0}")]
     Scope(ApiError),
-    /// Something else.
     #[error(transparent)]
     Api(#[from] ApiError),
 }
@@ -75,14 +73,14 @@ impl From<StoreError> for SessionError {
     }
 }
 
-/// For whom a session is, and how they proved it.
+/// The principal that a token is issued to, and when it authenticated.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Holder {
     pub(super) principal: PrincipalId,
     pub(super) epoch: u64,
-    /// When they showed a second factor, in seconds since 1970.
+    /// When a second factor was presented, in Unix seconds.
     pub(super) mfa_at: Option<u64>,
-    /// When they last proved who they are, in seconds since 1970.
+    /// When the user last authenticated, in Unix seconds.
     pub(super) auth_at: Option<u64>,
 }
 
@@ -96,7 +94,7 @@ impl SessionRecord {
     }
 }
 
-/// The audience that a program asks for.
+/// Validates the audience that a client requests.
 fn audience(asked: Option<&str>) -> Result<&'static str, SessionError> {
     match asked {
         None | Some("" | DEFAULT_AUDIENCE) => Ok(DEFAULT_AUDIENCE),
@@ -107,12 +105,13 @@ fn audience(asked: Option<&str>) -> Result<&'static str, SessionError> {
 }
 
 impl Aegis {
-    /// A token of the caller for less: at most a built-in role, on a place and beneath it, until the caller's own token
-    /// expires. It gives nothing that the caller does not have. Without a limit it is for as much as the caller's own.
+    /// Issues a token for the caller that is restricted to a built-in role on a scope and its descendants.
+    /// The token expires no later than the caller's and grants no additional permission. Without `limit` it
+    /// has the same permissions as the caller's.
     ///
     /// # Errors
-    /// 400 for a role that somebody made (it could grow later), 403 for more than the caller's own token is narrowed
-    /// to, 404, 412 for a caller without a token.
+    /// 400 for a custom role (its permissions could grow later), 403 for a limit wider than the caller's own,
+    /// 404 for an unknown scope, 412 for a caller without a token.
     pub fn narrow(&self, context: &OpContext, limit: Option<&Limit>) -> Result<TokenResponse, ApiError> {
         let actor = context.actor();
         let (Some(id), Some(end)) = (actor.subject().id(), actor.expires_s()) else {
@@ -122,7 +121,7 @@ impl Aegis {
         let snapshot = self.authorizer().snapshot();
         let cap = match limit {
             Some(limit) => Some(self.checked_cap(context, &snapshot, limit)?),
-            // What comes from a key stays less than a sign-in: it makes no new keys.
+            // A token derived from an API key always gets a cap, so that it cannot create new keys.
             None => actor.cap().or_else(|| {
                 let role = Role::Admin.into();
                 actor.api_key().map(|_| Cap {
@@ -153,8 +152,9 @@ impl Aegis {
         })
     }
 
-    /// What a token or a key is narrowed to: a built-in role, since one that somebody made could grow later, on a place
-    /// that the caller may see, and no more than the caller's own token is narrowed to.
+    /// Validates the restriction for a token or API key. The role must be built in, because a custom role
+    /// could grow later. The scope must be visible to the caller, and the restriction must lie within that of
+    /// the caller's own token.
     pub(super) fn checked_cap(
         &self,
         context: &OpContext,
@@ -185,10 +185,11 @@ impl Aegis {
         })
     }
 
-    /// A signed access token as of `at`. The caller has established who it is for; no second factor was shown.
+    /// Signs an access token issued at the given time, without a second factor. The caller must have
+    /// authenticated the principal.
     ///
     /// # Errors
-    /// When the clock is before 1970 or the key is not usable.
+    /// Fails if the time is before 1970 or the signing key is unusable.
     pub fn access_token_at(
         &self,
         principal: PrincipalId,
@@ -205,11 +206,11 @@ impl Aegis {
         self.access_token(holder, None, client_id, DEFAULT_AUDIENCE, at)
     }
 
-    /// An access token for one request of the web console. It is for `if_recent`, an audience that can create
-    /// credentials, only after a recent sign-in.
+    /// Signs an access token for one request of the web console. `if_recent` is an audience that can create
+    /// credentials; it is used only if the user signed in recently.
     ///
     /// # Errors
-    /// When the signing key is not usable.
+    /// Fails if the signing key is unusable.
     pub fn console_token(
         &self,
         browser: &Browser,
@@ -261,7 +262,7 @@ impl Aegis {
         self.signed(|key| sign(&claims, key))
     }
 
-    /// Opens a session in one transaction with `commit`, and its audit record.
+    /// Creates a session and its audit record in one transaction with `commit`.
     pub(super) async fn open_session(
         &self,
         holder: Holder,
@@ -292,7 +293,7 @@ impl Aegis {
             &format!("session/{handle}"),
             how,
         );
-        // Signed first: without tokens, what they are given for is not used up.
+        // Sign first, so that a signing failure does not consume the code that `commit` deletes.
         let tokens = self.tokens(holder, &handle, client_id, DEFAULT_AUDIENCE, Some(&secret))?;
         self.commit(commit).await?;
         Ok(tokens)
@@ -315,7 +316,8 @@ impl Aegis {
         })
     }
 
-    /// The principal now, when it may have tokens of `epoch`. Fails when that cannot be known.
+    /// Returns the principal if it is enabled and still at `epoch`. Fails if the snapshot is too stale to
+    /// tell.
     pub(super) fn current(&self, id: PrincipalId, epoch: u64) -> Result<Option<Principal>, ApiError> {
         let fresh = self
             .inner
@@ -332,12 +334,12 @@ impl Aegis {
             .cloned())
     }
 
-    /// Exchanges a refresh token for the next pair. A request may be repeated for a short time; any other reuse of a
-    /// token ends the session.
+    /// Exchanges a refresh token for a new access token and refresh token. A request may be repeated for a
+    /// short time; any other reuse of a token ends the session.
     ///
     /// # Errors
-    /// [`SessionError::Ended`]; [`SessionError::TooOld`] for a token that makes credentials, and then the refresh token
-    /// stays good.
+    /// [`SessionError::Ended`], or [`SessionError::TooOld`] if the audience requires a recent sign-in. In the
+    /// latter case the refresh token stays valid.
     pub async fn refresh(
         &self,
         token: &str,
@@ -376,7 +378,7 @@ impl Aegis {
                 mfa_at: record.mfa_at,
                 auth_at: record.auth_at,
             };
-            // Signed first: when that fails, the caller's refresh token must stay good.
+            // Sign before committing, so that the caller's refresh token stays valid if signing fails.
             let tokens = self.tokens(holder, given.handle(), &record.client_id, audience, Some(&next))?;
             if rotation.is_none() {
                 return Ok(tokens);
@@ -392,7 +394,7 @@ impl Aegis {
                 .put(&key, &renewed);
             match self.store().commit(commit).await {
                 Ok(_) => return Ok(tokens),
-                // Somebody used the same token at the same moment: the next round sees what became of it.
+                // Another request used the same token concurrently. The next attempt reads its result.
                 Err(StoreError::Conflict) => {}
                 Err(other) => return Err(other.into()),
             }
@@ -410,7 +412,7 @@ impl Aegis {
         let subject = Subject::User(record.principal);
         let by = Acting::principal(&subject, "", caller);
         let target = stored.key.trim_start_matches(crate::store::records::SESSIONS);
-        // Not guarded by the revision: whatever the session has become, it ends.
+        // No revision guard: the session must end even if it was refreshed in the meantime.
         let commit = Commit::default().delete(&stored.key);
         self.revoke_session(
             (record.principal, target),
@@ -424,10 +426,7 @@ impl Aegis {
         Ok(())
     }
 
-    /// Ends the session of a refresh token. An unknown token is no error (RFC 7009 section 2.2).
-    ///
-    /// # Errors
-    /// Only when the store does not answer.
+    /// Ends the session of a refresh token. An unknown token is not an error (RFC 7009 section 2.2).
     pub async fn revoke(&self, token: &str, caller: &Caller) -> Result<(), ApiError> {
         let Ok(given) = Secret::parse(SecretKind::Refresh, token) else {
             return Ok(());
@@ -436,14 +435,15 @@ impl Aegis {
             return Ok(());
         };
         let record: SessionRecord = stored.read()?;
-        // As in a refresh, a superseded token counts: a thief may hold the current one.
+        // As in a refresh, a superseded token also ends the session, because a thief may hold the current
+        // one.
         self.end_session(&stored, &record, "session.revoke", caller).await
     }
 
-    /// A service account's access token.
+    /// Issues an access token to a service account that presents its secret.
     ///
     /// # Errors
-    /// [`SessionError::Client`].
+    /// [`SessionError::Client`] if the account or secret is invalid.
     pub async fn client_credentials(
         &self,
         client_id: &str,
@@ -462,10 +462,10 @@ impl Aegis {
         self.account_tokens(id, given.handle(), audience)
     }
 
-    /// A service account's access token, for an assertion that it signed.
+    /// Issues an access token to a service account that presents a signed assertion.
     ///
     /// # Errors
-    /// [`SessionError::Client`].
+    /// [`SessionError::Client`] if the account or assertion is invalid.
     pub async fn client_assertion(
         &self,
         client_id: &str,
@@ -485,7 +485,7 @@ impl Aegis {
         Err(SessionError::Client)
     }
 
-    /// For a service account that has proved who it is with `source`.
+    /// Issues an access token to a service account that has authenticated with the credential `source`.
     pub(super) fn account_tokens(
         &self,
         id: PrincipalId,

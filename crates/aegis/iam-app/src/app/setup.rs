@@ -1,4 +1,4 @@
-//! The very first start, and the first administrator.
+//! Start-up: initialises the store on a cluster's first start, and creates the first administrator.
 
 use std::sync::Arc;
 
@@ -35,18 +35,18 @@ use crate::store::records::{
 use crate::store::{Commit, Store, StoreError};
 use crate::trail::{Audited, Trail};
 
-/// Shortest bootstrap token: anything shorter was not made by `hearth cluster init`.
+/// Minimum length of the bootstrap token. A shorter one was not created by `hearth cluster init`.
 const MIN_TOKEN: usize = 16;
 
-/// What the files of the configuration hold.
+/// The secrets read from the files that the configuration names.
 pub struct Secrets {
     /// Seals private keys.
     pub sealer: Arc<Sealer>,
-    /// The authority's certificate, PEM.
+    /// The CA certificate, in PEM.
     pub ca_cert: String,
-    /// The authority's key, PEM; needed at the very first start only.
+    /// The CA key, in PEM. Needed only on the cluster's first start.
     pub ca_key: Option<String>,
-    /// The bootstrap token; needed at the very first start only.
+    /// The bootstrap token. Needed only on the cluster's first start.
     pub bootstrap_token: Option<String>,
 }
 
@@ -56,28 +56,22 @@ impl std::fmt::Debug for Secrets {
     }
 }
 
-/// Why Aegis cannot start.
+/// The reasons why Aegis cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum SetupError {
-    /// The store.
     #[error("cannot read from or write to Chainfire")]
     Store(#[from] StoreError),
-    /// Sealing.
     #[error(transparent)]
     Seal(#[from] SealError),
-    /// The authority.
     #[error("the cluster's CA key does not match its certificate, or cannot be read")]
     Authority(#[from] PkiError),
-    /// The signing key.
     #[error("cannot create or read the token signing key")]
     SigningKey,
-    /// The key of the audit trail.
     #[error("cannot create or read the audit log's signing key")]
     TrailKey,
     /// A file is missing at the first start.
     #[error("this is the first start and the {0} cannot be read; `hearth cluster init` creates it")]
     Missing(&'static str),
-    /// The token file has nothing usable in it.
     #[error("the bootstrap token is shorter than {MIN_TOKEN} characters; `hearth cluster init` creates one")]
     ShortToken,
     /// A newer build has finalized its upgrade.
@@ -90,10 +84,8 @@ pub enum SetupError {
 }
 
 impl Aegis {
-    /// Opens the store; at the very first start it fills it. Replicas that start at the same time agree.
-    ///
-    /// # Errors
-    /// [`SetupError`].
+    /// Opens the application, and initialises the store on the cluster's first start. If replicas start
+    /// concurrently, only one initialisation commits, and the others read its result.
     pub async fn open(
         store: Store,
         authorizer: Authorizer,
@@ -116,14 +108,14 @@ impl Aegis {
                     revision,
                     "first start: created the keys and the default organisation and project"
                 ),
-                // Another replica did it, or our answer was lost: look again.
+                // Another replica initialised the store, or the response to our commit was lost. Read again.
                 Err(StoreError::Conflict | StoreError::Unknown(_)) => {}
                 Err(other) => return Err(other.into()),
             }
         };
         let first_authority = match opened(&secrets.sealer, &secrets.ca_cert, &root.ca_key) {
             Ok(first) => Some(sealed(&secrets.sealer, &first)?),
-            // It was retired.
+            // The initial CA has been retired.
             Err(SetupError::Authority(PkiError::ForeignKey)) => None,
             Err(other) => return Err(other),
         };
@@ -227,10 +219,10 @@ async fn first_commit(store: &Store, secrets: &Secrets) -> Result<Audited, Setup
 }
 
 impl Aegis {
-    /// Makes the first administrator. Once in the cluster's life, whoever else tries at the same time.
+    /// Creates the first administrator. This succeeds only once per cluster, even with concurrent requests.
     ///
     /// # Errors
-    /// Forbidden with a wrong token, a failed precondition when it was done before.
+    /// 403 for a wrong token, 412 if the cluster is already bootstrapped.
     pub async fn bootstrap(
         &self,
         request: &BootstrapRequest,
@@ -310,7 +302,7 @@ impl Aegis {
             })
             .await;
         match made {
-            // Every try ended in a conflict because the guard on the bootstrap record can hold no more.
+            // Every attempt conflicted, because another request has changed the bootstrap record.
             Err(error) if error.kind == ErrorKind::Conflict => Err(done()),
             other => other,
         }

@@ -1,4 +1,4 @@
-//! Records failed sign-ins with the account that they were meant for.
+//! Records failed sign-ins in the audit log, with the account that they targeted.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Instant;
@@ -9,12 +9,14 @@ use hearth_types::PrincipalId;
 use super::{Acting, Aegis, Caller};
 use crate::store::Commit;
 
-/// The records of all addresses share one budget, so that strangers cannot fill the audit log.
+/// The limiter key for all addresses. They share one budget, so that anonymous clients cannot fill the audit
+/// log.
 const ALL_ADDRESSES: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 
 impl Aegis {
-    /// Logs a failure, and adds it to the audit log while the budget lasts. An unknown name gets a record too, so that it takes
-    /// as long, but is not stored: it is often a password in the wrong field.
+    /// Logs a failure, and adds it to the audit log if the rate limit allows. An unknown name also gets a
+    /// record, so that the request takes equally long. That name is not stored, because it is often a
+    /// password typed into the wrong field.
     pub(super) async fn record_failed_sign_in(
         &self,
         user: Option<PrincipalId>,

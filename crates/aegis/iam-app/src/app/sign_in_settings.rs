@@ -1,4 +1,5 @@
-//! The cluster's sign-in settings: the organisation's name and logo, and whether everybody needs a second factor.
+//! The cluster's sign-in settings: the organisation's name and logo, and whether all users need a second
+//! factor.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -16,20 +17,20 @@ use super::{Aegis, Revised, invalid};
 use crate::store::user_records::{LOGO_KEY, LogoRecord};
 use crate::store::{Commit, StoreError};
 
-/// The largest logo, in bytes.
+/// Maximum size of the logo.
 pub const MAX_LOGO_BYTES: usize = 128 << 10;
 
-/// What the pages show of the organisation.
+/// The organisation's name and logo, as shown on the sign-in pages.
 #[derive(Clone, Debug)]
 pub struct Branding {
-    /// Its name, or `Hearth`.
+    /// The organisation's name, or `Hearth` if none is set.
     pub name: String,
     /// The hash of the logo, if there is one.
     pub logo_hash: Option<String>,
 }
 
-/// Refuses everybody but an unrestricted administrator of the root scope. Whoever chooses the SMTP server reads every reset
-/// link, and whoever chooses a directory fills its groups, so no smaller set of permissions is safe.
+/// Requires an unrestricted administrator of the root scope. No smaller set of permissions is safe: control
+/// of the SMTP server exposes every reset link, and control of a directory decides who is in its groups.
 pub(super) fn require_administrator(context: &OpContext, snapshot: &Snapshot) -> Result<(), ApiError> {
     let actor = context.actor();
     let world = snapshot.world();
@@ -73,7 +74,7 @@ fn image_type(image: &[u8]) -> Option<&'static str> {
 }
 
 impl Aegis {
-    /// What the pages show of the organisation.
+    /// Returns the organisation's name and logo hash.
     #[must_use]
     pub fn branding(&self) -> Branding {
         let settings = self.authorizer().snapshot().sign_in_settings().clone();
@@ -131,9 +132,6 @@ impl Aegis {
     }
 
     /// Updates the sign-in settings.
-    ///
-    /// # Errors
-    /// As every change.
     pub async fn update_sign_in_settings(
         &self,
         context: &OpContext,
@@ -158,7 +156,7 @@ impl Aegis {
     /// Sets the logo, or removes it.
     ///
     /// # Errors
-    /// As every change; 400 for what is no image.
+    /// 400 if the data is not a supported image.
     pub async fn set_logo(&self, context: &OpContext, image: Option<&[u8]>) -> Result<Revised<()>, ApiError> {
         require_administrator(context, &self.authorizer().snapshot())?;
         let record = image.map(|image| {
@@ -181,10 +179,10 @@ impl Aegis {
         .await
     }
 
-    /// The logo's media type and bytes.
+    /// Returns the logo's media type and bytes.
     ///
     /// # Errors
-    /// 404.
+    /// 404 if no logo is set.
     pub async fn logo(&self) -> Result<(String, Vec<u8>), ApiError> {
         let stored = self.store().get(LOGO_KEY).await?;
         let record: LogoRecord = stored

@@ -1,4 +1,4 @@
-//! Where a person is signed in: browsers, the command line, other programs. Each can be ended.
+//! Lists and ends a user's sessions: those of browsers, the CLI and OAuth clients.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::PrincipalId;
@@ -14,7 +14,7 @@ use crate::store::openid_records::{BROWSERS, BrowserRecord, CHAINS, ChainRecord,
 use crate::store::records::{SESSIONS, SessionRecord, session_key};
 use crate::store::{Commit, StoreError};
 
-/// Handles are UUIDs of version 7, which say when they were made.
+/// Returns a session's start time. Its handle is a version 7 UUID, which contains the creation time.
 fn began_ms(handle: &str) -> u64 {
     let stamp = handle.parse::<Uuid>().ok().and_then(|id| id.get_timestamp());
     let (seconds, nanos) = stamp.map_or((0, 0), |stamp| stamp.to_unix());
@@ -22,7 +22,8 @@ fn began_ms(handle: &str) -> u64 {
 }
 
 impl Aegis {
-    /// The user that a caller asks about: the caller, or one that the caller may administer.
+    /// Resolves the user that a request is about: the caller by default, or the named user if the caller has
+    /// the permission `action`.
     fn whose(
         &self,
         context: &OpContext,
@@ -48,10 +49,10 @@ impl Aegis {
         found.ok_or_else(|| no_such("user", name))
     }
 
-    /// Where a user is signed in, the oldest first.
+    /// Lists a user's sessions, oldest first.
     ///
     /// # Errors
-    /// 403 for somebody else without `iam.user.get`, 404.
+    /// 403 if a user is named and the caller lacks `iam.user.get`.
     pub async fn sign_ins(
         &self,
         context: &OpContext,
@@ -108,10 +109,10 @@ impl Aegis {
         Ok(all)
     }
 
-    /// Ends one of them, with its access tokens.
+    /// Ends a session and revokes its access tokens.
     ///
     /// # Errors
-    /// 403 for somebody else without `iam.user.update`, 404.
+    /// 403 if a user is named and the caller lacks `iam.user.update`.
     pub async fn end_sign_in(
         &self,
         context: &OpContext,

@@ -1,4 +1,4 @@
-//! Passwords.
+//! Sign-in with a password, and the bounded worker pool that computes password hashes.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -20,9 +20,9 @@ use super::{Acting, Aegis, Caller, invalid};
 use crate::store::Commit;
 use crate::store::records::{PasswordRecord, password_key};
 
-/// Hashes at once: each takes 19 MiB and a core.
+/// Maximum number of hashes computed at once. Each takes 19 MiB and one core.
 const CONCURRENT: usize = 2;
-/// Hashes that may wait; further ones are refused at once.
+/// Maximum number of queued hashes. Further requests are refused immediately.
 const WAITING: usize = 64;
 
 /// Where a request comes from.
@@ -32,7 +32,7 @@ pub struct Origin {
     pub address: IpAddr,
 }
 
-/// Runs argon2 beside the event loop, a few at a time.
+/// Runs Argon2 on blocking threads, with limited concurrency.
 #[derive(Debug)]
 pub(crate) struct Hashing {
     running: Arc<Semaphore>,
@@ -60,7 +60,7 @@ impl Hashing {
             .acquire_owned()
             .await
             .map_err(|error| ApiError::internal("hashing", error))?;
-        // The work goes on if the request is cancelled, and keeps its slot.
+        // The blocking task owns the permit, because it keeps running if the request is cancelled.
         tokio::task::spawn_blocking(move || {
             let _slot = slot;
             work()
@@ -87,7 +87,7 @@ impl Hashing {
     }
 }
 
-/// 429 when the caller must wait.
+/// Returns a 429 error if `wait` is not zero.
 pub(crate) fn refuse_when_limited(wait: Duration) -> Result<(), ApiError> {
     if wait.is_zero() {
         return Ok(());
@@ -100,7 +100,8 @@ pub(crate) fn refuse_when_limited(wait: Duration) -> Result<(), ApiError> {
     .hint(format!("wait {seconds} s and try again")))
 }
 
-/// The same answer whether incorrect username or password or the user is disabled.
+/// The single error for an unknown user, a wrong password and a disabled user, so that callers cannot tell
+/// them apart.
 fn wrong() -> ApiError {
     ApiError::new(ErrorKind::Unauthenticated, "incorrect username or password")
 }
@@ -112,22 +113,22 @@ pub(super) fn find_user<'a>(snapshot: &'a Snapshot, name: &str) -> Option<(Princ
 }
 
 impl Aegis {
-    /// Checks a username or verified email address and a password, here or at the user's directory, and returns whose they
-    /// are. Takes as long for an unknown name.
+    /// Verifies a password for a username or verified email address, locally or at the user's directory, and
+    /// returns the user. An unknown name takes equally long.
     pub(super) async fn verify_password(
         &self,
         username: &str,
         password: &str,
         caller: &Caller,
     ) -> Result<(PrincipalId, Principal), ApiError> {
-        // Folded, so that another spelling gets no further tries.
+        // Rate-limit by the folded name, so that another spelling gets no extra attempts.
         let address = caller.origin.address;
         let typed = FoldedName::new(username);
         refuse_when_limited(self.inner.failures.wait(address, typed.as_str(), Instant::now()))?;
         let snapshot = self.inner.authorizer.snapshot();
         let user = find_user(&snapshot, username).or_else(|| find_by_email(&snapshot, username));
         let known = user.map(|(id, _)| id);
-        // The same reads for unknown names, so that the answer takes as long.
+        // Do the same reads for an unknown name, so that timing does not reveal whether the user exists.
         let key = password_key(known.unwrap_or(PrincipalId::from_uuid(uuid::Uuid::nil())));
         let stored = self.store().get(&key).await?;
         let revision = stored.as_ref().map_or(0, |stored| stored.mod_revision);
@@ -200,7 +201,7 @@ impl Aegis {
     /// Signs in with a password.
     ///
     /// # Errors
-    /// 401, or 429 after too many failures from the same address.
+    /// 401 for invalid credentials, 429 after too many failures from the same address.
     pub async fn sign_in(
         &self,
         request: &SessionRequest,

@@ -1,11 +1,12 @@
-//! The key that signs tokens, and the one after it.
+//! The token signing key and its rotation.
 //!
 //! ```text
-//!  rotate ──> the next key is published ──3 min──> it signs ──15 min──> the old one is gone, what it signed is void
+//!  rotate ──> next key is published ──3 min──> next key signs ──15 min──> old key is deleted
 //! ```
 //!
-//! No valid token is refused meanwhile: a server that has not seen the next key after three minutes takes no tokens at all,
-//! since what it knows is too old, and no token of the old key lives when that goes.
+//! No valid token is refused during a rotation. A server that has not seen the next key after three minutes
+//! has a stale snapshot, and accepts no tokens at all. Every token of the old key has expired by the time
+//! that key is deleted.
 
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
@@ -24,21 +25,23 @@ use crate::seal::{SealError, Sealed, Sealer};
 use crate::store::records::{NextKeyRecord, ROOT_KEY, RootRecord};
 use crate::store::{Commit, StoreError, Stored};
 
-/// What the keys are sealed for.
+/// The purpose label with which signing keys are sealed.
 const SEALED_FOR: &str = "signing key";
-/// So long after it was published, every server knows a key or knows that it knows too little.
+/// Delay between publishing a key and signing with it. By then every server either has the key or knows that
+/// its snapshot is stale.
 const SPREAD: Duration = Duration::from_secs(3 * MAX_STALE_READ.as_secs());
-/// So long is the old key known after the new one signs: the life of a token, and half as much for clocks.
+/// How long the old key is accepted after the new one starts signing: the maximum token lifetime, plus half
+/// of it for clock skew.
 const FADE: Duration = Duration::from_secs(MAX_LIFETIME_S * 3 / 2);
 
-/// A key that was just made, sealed, with its public half.
+/// A newly generated key pair, with the private key sealed.
 pub(super) struct NewKey {
     pub(super) kid: String,
     pub(super) key: Sealed,
     pub(super) public: PublicKey,
 }
 
-/// Makes a key. `None` when the system has no randomness.
+/// Generates a key pair. Returns `None` if the system's random source fails.
 pub(super) fn new_key(sealer: &Sealer) -> Option<NewKey> {
     let pair = rcgen::KeyPair::generate().ok()?;
     let kid = Uuid::now_v7().to_string();
@@ -47,12 +50,12 @@ pub(super) fn new_key(sealer: &Sealer) -> Option<NewKey> {
     Some(NewKey { kid, key, public })
 }
 
-/// The keys as this server read them last.
+/// This server's cached copy of the signing keys.
 pub(super) struct Signing(RwLock<Arc<Keys>>);
 
 struct Keys {
     now: SigningKey,
-    /// From when on, in milliseconds since 1970.
+    /// The next key, with the time from which it signs, in Unix milliseconds.
     next: Option<(u64, SigningKey)>,
 }
 
@@ -76,7 +79,7 @@ impl Signing {
 }
 
 impl Aegis {
-    /// Signs with the key whose turn it is.
+    /// Calls `sign` with the currently active key.
     pub(super) fn signed(
         &self,
         sign: impl FnOnce(&SigningKey) -> Result<String, TokenError>,
@@ -93,7 +96,7 @@ impl Aegis {
             Some((from_ms, next)) if now_ms() >= *from_ms => next,
             _ => &keys.now,
         };
-        // Replaced at once, because it was stolen, and this server has not read the new one yet.
+        // After an emergency rotation, the cached key is no longer published until this server reloads it.
         if !self
             .authorizer()
             .snapshot()
@@ -114,11 +117,12 @@ impl Aegis {
         Ok((stored, record))
     }
 
-    /// Makes the key that will sign tokens next. Nobody has to sign in again. With `at_once`, for a key that was stolen, the
-    /// old one is void immediately, and so is every access token; sign-ins go on with their refresh tokens.
+    /// Starts a rotation of the token signing key. No user has to sign in again. With `at_once`, which is
+    /// meant for a compromised key, the old key and all access tokens become invalid immediately; refresh
+    /// tokens keep working.
     ///
     /// # Errors
-    /// As every change; 412 while a key is being replaced already, unless at once.
+    /// 412 if a rotation is already in progress and `at_once` is false.
     pub async fn rotate_signing_key(
         &self,
         context: &OpContext,
@@ -182,10 +186,8 @@ impl Aegis {
         ))
     }
 
-    /// Reads the keys again, and forgets the old one once all that it signed has expired. Every replica does it.
-    ///
-    /// # Errors
-    /// When the store does not answer.
+    /// Reloads the keys, and deletes the old key once all tokens that it signed have expired. Every replica
+    /// calls this.
     pub async fn tend_signing_key(&self) -> Result<(), ApiError> {
         let (stored, mut root) = self.root_record().await?;
         let is_over = |next: &mut NextKeyRecord| now_ms() >= next.from_ms + ms(FADE);
@@ -208,7 +210,7 @@ impl Aegis {
             });
             match forgotten.await {
                 Ok(_) => {}
-                // Another replica did it: its record is read next time.
+                // Another replica has deleted the old key. The next call reads its record.
                 Err(error) if error.kind == ErrorKind::Conflict => return Ok(()),
                 Err(other) => return Err(other),
             }

@@ -23,7 +23,7 @@ const MAX_KEYS: usize = 10;
 const MAX_TRIES: u32 = 8;
 const RSA_BITS: std::ops::RangeInclusive<u32> = 2048..=16384;
 
-/// Errors never quote the text: it may be a private key.
+/// Parses and validates an OpenSSH public key. Errors never quote the text, because it may be a private key.
 fn parse(text: &str) -> Result<SshKeyRecord, ApiError> {
     let text = text.trim_start_matches('\u{feff}').trim();
     if text.contains("PRIVATE KEY") || text.starts_with("PuTTY-User-Key-File") {
@@ -58,7 +58,7 @@ fn parse(text: &str) -> Result<SshKeyRecord, ApiError> {
     })
 }
 
-/// A fingerprint as a path segment. An ID is its own ID.
+/// Converts a fingerprint to an ID that is safe in a URL path. An ID is returned unchanged.
 fn id_of(fingerprint: &str) -> String {
     fingerprint
         .trim_start_matches("SHA256:")
@@ -82,7 +82,8 @@ fn view(record: &SshKeyRecord) -> SshKey {
 }
 
 impl Aegis {
-    /// The user whose keys a request is about: the named one if the caller has the permission, else the caller.
+    /// Resolves the user that a request is about: the caller by default, or the named user if the caller has
+    /// the permission `action`.
     fn key_owner(
         &self,
         context: &OpContext,
@@ -97,10 +98,8 @@ impl Aegis {
         found.ok_or_else(|| no_such("user", name))
     }
 
-    /// Lists a user's SSH keys, or the caller's. A caller who is no user has none.
-    ///
-    /// # Errors
-    /// 403, 404.
+    /// Lists the SSH keys of the named user or of the caller. The list is empty for a caller that is not a
+    /// user.
     pub async fn ssh_keys(&self, context: &OpContext, user: Option<&str>) -> Result<Vec<SshKey>, ApiError> {
         match (user, context.actor().subject()) {
             (None, Subject::User(id)) => self.ssh_keys_of(*id).await,
@@ -112,10 +111,11 @@ impl Aegis {
         }
     }
 
-    /// Adds an SSH key. It opens the user's future VMs, so it counts as a credential.
+    /// Adds an SSH key. It gives access to the user's future VMs, so it is treated as a credential.
     ///
     /// # Errors
-    /// 400; 401 with an ordinary token; 403 for a user who holds what the caller does not; 429 for more than ten keys.
+    /// 400 for an invalid key; 401 for an ordinary access token; 403 if the user holds a permission that the
+    /// caller lacks; 429 for more than ten keys.
     pub async fn add_ssh_key(
         &self,
         context: &OpContext,
@@ -130,10 +130,7 @@ impl Aegis {
         self.add_ssh_key_of(owner, text, &Acting::of(context)).await
     }
 
-    /// Deletes an SSH key, by ID or fingerprint. VMs that have it keep it.
-    ///
-    /// # Errors
-    /// 403, 404.
+    /// Deletes an SSH key by ID or fingerprint. The key is not removed from existing VMs.
     pub async fn delete_ssh_key(
         &self,
         context: &OpContext,
@@ -162,7 +159,7 @@ impl Aegis {
             .collect())
     }
 
-    /// Adding a key that is there already replaces its comment.
+    /// Adds a key for the user. If the key already exists, its comment is replaced.
     pub(super) async fn add_ssh_key_of(
         &self,
         user: PrincipalId,

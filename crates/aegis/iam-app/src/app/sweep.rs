@@ -1,4 +1,5 @@
-//! Takes away what has ended: sessions, devices, browsers, codes and tokens of programs. Level-triggered and idempotent; every replica does it.
+//! Deletes expired records: sessions, device requests, authorization codes, refresh tokens, revocation lists,
+//! grants and used assertions. The sweep is level-triggered and idempotent, and every replica runs it.
 
 use iam_client::{REVOCATIONS, RevocationList};
 use serde::de::DeserializeOwned;
@@ -14,20 +15,20 @@ use crate::store::records::{
 };
 use crate::store::{Commit, StoreError, Stored};
 
-/// Most records that one sweep takes away; the next one goes on.
+/// Maximum number of transactions in one sweep, counted separately for assertions. The next sweep handles the
+/// rest.
 const MAX_SWEPT: usize = 500;
-/// A used code is remembered for so long, in milliseconds: whoever brings it again has stolen it.
+/// How long an authorization code is retained after it expires, so that a replay can be recognised as theft.
 const CODE_MEMORY_MS: u64 = 600_000;
-/// So much longer than it lives is an assertion remembered, in milliseconds: a server whose clock is behind still takes it.
+/// How long used assertions and grants are retained after they expire, because a server whose clock is behind
+/// still accepts them.
 const CLOCKS_MS: u64 = 600_000;
-/// Used assertions that go in one transaction. Each sign-in of a service account can leave one: there may be very many.
+/// Number of used assertions deleted per transaction. They are batched because every sign-in of a service
+/// account can leave one.
 const TOGETHER: usize = 100;
 
 impl Aegis {
-    /// Sweeps once and returns how many records went.
-    ///
-    /// # Errors
-    /// When the store does not answer.
+    /// Runs one sweep, and returns the number of records deleted.
     pub async fn sweep(&self) -> Result<usize, StoreError> {
         let now = now_ms();
         let mut commits = Vec::new();
@@ -60,7 +61,7 @@ impl Aegis {
                 ended(&stored);
             }
         }
-        // No decision depends on an expired list, so its removal is no policy change.
+        // No decision depends on an expired list, so deleting it need not be a policy change.
         for (stored, record) in self.readable_records::<RevocationList>(REVOCATIONS).await? {
             if record.is_expired(now / 1000) {
                 ended(&stored);
@@ -90,7 +91,7 @@ impl Aegis {
         for commit in commits.into_iter().take(MAX_SWEPT) {
             match self.store().commit(commit).await {
                 Ok(_) => swept += 1,
-                // It was used at this very moment, or another replica swept it.
+                // The record has just been updated, or another replica has deleted it.
                 Err(StoreError::Conflict) => {}
                 Err(other) => return Err(other),
             }
@@ -98,7 +99,8 @@ impl Aegis {
         Ok(swept)
     }
 
-    /// An unreadable record may still be in force, so it is kept. It must not stop the sweep of the others.
+    /// Lists the readable records under `prefix`. An unreadable record may still be in force, so it is
+    /// skipped: it must neither be deleted nor stop the sweep.
     async fn readable_records<T: DeserializeOwned>(
         &self,
         prefix: &str,
@@ -120,7 +122,7 @@ impl Aegis {
 
     async fn sweep_assertions(&self, now: u64) -> Result<usize, StoreError> {
         let mut over = self.store().list(ASSERTIONS).await?;
-        // One that cannot be read is left alone.
+        // Unreadable records are kept.
         let is_over = |record: AssertionRecord| now >= record.end_ms.saturating_add(CLOCKS_MS);
         over.retain(|one| one.read::<AssertionRecord>().is_ok_and(is_over));
         let mut swept = 0;
@@ -131,7 +133,7 @@ impl Aegis {
             }
             match self.store().commit(commit).await {
                 Ok(_) => swept += some.len(),
-                // Another replica sweeps them.
+                // Another replica is deleting the same records.
                 Err(StoreError::Conflict) => {}
                 Err(other) => return Err(other),
             }

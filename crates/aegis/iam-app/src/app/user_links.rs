@@ -1,8 +1,8 @@
 //! Single-use links: invitations, password resets and the verification of a new email address.
 //!
-//! Opening a link changes nothing, because mail scanners open them; its form does. A password link signs nobody in and leaves
-//! the second factor alone. Requests for a forgotten password are queued, so that neither the response nor its timing depends
-//! on the account.
+//! Opening a link changes nothing, because mail scanners open links; only submitting its form does. A
+//! password link does not sign the user in, and does not affect the second factor. Requests for a forgotten
+//! password are queued, so that neither the response nor its timing depends on the account.
 
 use std::time::Instant;
 
@@ -30,12 +30,13 @@ const HOUR_S: u64 = 3600;
 const INVITATION_LIFETIME_S: u64 = 7 * 24 * HOUR_S;
 pub(super) const RESET_LIFETIME_S: u64 = 24 * HOUR_S;
 const MAX_LIFETIME_S: u64 = 30 * 24 * HOUR_S;
-/// An account gets at most one self-service message of each kind in this time.
+/// Minimum interval between an account's self-service messages of the same kind.
 const RESEND_AFTER_MS: u64 = 120_000;
-/// Requests for a forgotten password that may wait; more are dropped.
+/// Maximum number of queued password reset requests. Further ones are dropped.
 const QUEUE_LENGTH: usize = 256;
 
-/// A user has one link for each purpose, so a stranger's request does not void an invitation.
+/// A link's purpose. A user has one link per purpose, so an anonymous reset request cannot replace an
+/// invitation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
     /// An invitation or reset that an administrator created.
@@ -112,7 +113,7 @@ impl NewLink {
     }
 }
 
-/// A link whose token was checked.
+/// A link whose token has been verified.
 struct OpenLink {
     user: PrincipalId,
     purpose: Purpose,
@@ -121,7 +122,7 @@ struct OpenLink {
 }
 
 impl OpenLink {
-    /// The user, unless the link was voided by a change of the account.
+    /// Returns the link's user, or an error if a change to the account has invalidated the link.
     fn holder(&self, snapshot: &Snapshot) -> Result<UserSpec, ApiError> {
         let user = user_by_id(snapshot, self.user).map_err(|_| invalid_link())?;
         let spec = UserSpec::of(snapshot, self.user);
@@ -142,7 +143,7 @@ impl OpenLink {
     }
 }
 
-/// One error for a link that is forged, used, expired or void.
+/// The single error for a link that is forged, used, expired or invalidated.
 fn invalid_link() -> ApiError {
     ApiError::new(
         ErrorKind::NotFound,
@@ -151,7 +152,7 @@ fn invalid_link() -> ApiError {
     .hint("ask for a new one")
 }
 
-/// Requests for a forgotten password: what was typed, and by whom.
+/// The queue of password reset requests. Each has the name that was entered and the caller.
 #[derive(Debug)]
 pub(super) struct ResetQueue {
     sender: mpsc::Sender<(String, Caller)>,
@@ -184,7 +185,8 @@ fn verified_email(snapshot: &Snapshot, user: PrincipalId) -> Option<&str> {
 }
 
 impl Aegis {
-    /// Where links lead. An issuer without a DNS name is Aegis's own port, which a firewall or tunnel may not pass.
+    /// Returns the origin that links point to. Without a public DNS name it is the console's, because the
+    /// issuer is then Aegis's own port, which a firewall or tunnel may block.
     fn link_origin<'a>(&'a self, issuer: &'a str) -> &'a str {
         let console = self.settings().console_url.as_deref();
         console.filter(|_| self.public_name().is_none()).unwrap_or(issuer)
@@ -197,8 +199,8 @@ impl Aegis {
     /// Creates an invitation or password reset link, which replaces the previous one.
     ///
     /// # Errors
-    /// 403 for a user who holds what the caller does not; 412 if the user is disabled or from a directory, or if the message
-    /// cannot be sent.
+    /// 403 if the user holds a permission that the caller lacks; 412 if the user is disabled or managed by a
+    /// directory, or if the message cannot be sent.
     pub async fn create_password_link(
         &self,
         context: &OpContext,
@@ -255,7 +257,7 @@ impl Aegis {
         Ok(link.view(self.link_origin(self.issuer())))
     }
 
-    /// Stores a link, and sends it if it has an address.
+    /// Stores a link, and emails it if it has an address.
     async fn issue_link(
         &self,
         link: &NewLink,
@@ -286,7 +288,7 @@ impl Aegis {
             2..48 => format!("{hours} hours"),
             _ => format!("{} days", hours / 24),
         };
-        // The configured URL: the request's Host header must not choose where the token goes.
+        // Use the configured URL, so that the request's Host header cannot choose where the token is sent.
         let url = link.url(self.link_origin(&self.settings().public_url));
         let body = format!(
             "{reason}\n\nUsername: {name}\n\nOpen this link to continue:\n\n{url}\n\n\
@@ -295,7 +297,8 @@ impl Aegis {
         mailer.send(to, subject, body).await
     }
 
-    /// A commit that holds only if no link for this purpose was sent just now; `None` if one was.
+    /// Returns `None` if a link for this purpose was sent within [`RESEND_AFTER_MS`]. Otherwise returns a
+    /// guarded commit that fails if a concurrent request stores a link first.
     async fn unless_just_sent(
         &self,
         user: PrincipalId,
@@ -347,7 +350,8 @@ impl Aegis {
         let Some((id, user)) = found.filter(|(_, user)| !user.disabled) else {
             return Ok(());
         };
-        // A user of another provider would get a way in that outlives the account there.
+        // Require an existing password. Otherwise a federated user would get a credential that outlives the
+        // account at the provider.
         let (Some(email), true) = (verified_email(&snapshot, id), self.has_password(id).await?) else {
             return Ok(());
         };
@@ -369,7 +373,8 @@ impl Aegis {
         .await
     }
 
-    /// Sends a link to a new address of the user, which takes effect when the link is used.
+    /// Sends a confirmation link to a user's new email address. The change takes effect when the link is
+    /// used.
     pub(super) async fn request_email_change(
         &self,
         user: PrincipalId,
@@ -420,7 +425,8 @@ impl Aegis {
                 subject: creator.subject(),
                 context: creator.context(),
             };
-            // A creator who has seen the link would gain the roles that the user has got since.
+            // A link that was not emailed is known to its creator, who could use it to gain any roles that
+            // the user has received since.
             let escalates = record.email.is_none()
                 && refuse_stronger(self.authorizer().snapshot().world(), &asker, &Subject::User(user))
                     .is_err();
@@ -436,10 +442,10 @@ impl Aegis {
         })
     }
 
-    /// The name of the user whose password the link sets.
+    /// Returns the name of the user whose password the link sets.
     ///
     /// # Errors
-    /// 404 for a link that does not work, whatever the reason.
+    /// 404 for an invalid link, whatever the reason.
     pub async fn password_link_user(&self, token: &str) -> Result<String, ApiError> {
         let link = self
             .open_link(token, &[Purpose::Administrator, Purpose::Forgotten])
@@ -447,10 +453,10 @@ impl Aegis {
         Ok(link.holder(&self.authorizer().snapshot())?.name)
     }
 
-    /// Sets a password with a link. This ends the user's sessions and voids all other links.
+    /// Sets a password with a link. This ends the user's sessions and invalidates all other links.
     ///
     /// # Errors
-    /// 404 for a link that does not work; 400 for a weak password, which leaves the link valid.
+    /// 404 for an invalid link; 400 for a weak password, which leaves the link valid.
     pub async fn use_password_link(
         &self,
         token: &str,
@@ -470,20 +476,20 @@ impl Aegis {
         .await
     }
 
-    /// The user and the address that an email verification link is for.
+    /// Returns the user name and the address of an email verification link.
     ///
     /// # Errors
-    /// 404 for a link that does not work.
+    /// 404 for an invalid link.
     pub async fn email_link_target(&self, token: &str) -> Result<(String, String), ApiError> {
         let link = self.open_link(token, &[Purpose::Email]).await?;
         let name = link.holder(&self.authorizer().snapshot())?.name;
         Ok((name, link.record.email.unwrap_or_default()))
     }
 
-    /// Makes the link's address the user's.
+    /// Sets the user's email address to the one that the link verifies.
     ///
     /// # Errors
-    /// 404 for a link that does not work, 409 if another user has the address.
+    /// 404 for an invalid link, 409 if another user has the address.
     pub async fn use_email_link(&self, token: &str, caller: &Caller) -> Result<(), ApiError> {
         let link = self.open_link(token, &[Purpose::Email]).await?;
         self.apply_link(&link, "user.verify-email", caller, &|spec| {

@@ -24,14 +24,14 @@ use crate::store::records::{factor_key, password_key};
 use crate::store::trust_records::{LINKS, LinkRecord};
 use crate::store::user_records::{attributes_key, ssh_keys_key};
 
-/// Most groups that a deleted user leaves in the same transaction, which has a limited size. In the others its ID stays
-/// until their next change, and is not shown.
+/// Maximum number of groups from which a user is removed in the deleting transaction, whose size is limited.
+/// In any further groups, the ID stays hidden until their next change.
 const MAX_GROUPS_LEFT: usize = 8;
 
-/// The user or group that a change is about.
+/// The user or group that a change applies to.
 #[derive(Clone, Copy)]
 pub(super) enum Target<'a> {
-    /// One that the change creates, with this ID.
+    /// A user or group that the change creates with this ID.
     New(PrincipalId),
     Named(&'a str),
     Id(PrincipalId),
@@ -53,10 +53,10 @@ impl Target<'_> {
     }
 }
 
-/// Changes the wanted state. It is called again after a concurrent change.
+/// A callback that edits the desired state. It is called again after a concurrent change.
 pub(super) type Edit<'a, T> = &'a (dyn Fn(&Snapshot, PrincipalId, &mut T) -> Result<(), ApiError> + Sync);
 
-/// The ID of what was changed, and the snapshot after the change.
+/// The ID of the changed user or group, and the snapshot after the change.
 pub(super) type Written = Revised<(PrincipalId, Snapshot)>;
 
 pub(super) fn user_by_id(snapshot: &Snapshot, id: PrincipalId) -> Result<&Principal, ApiError> {
@@ -111,7 +111,8 @@ fn written_view(written: Written) -> Result<Revised<User>, ApiError> {
     })
 }
 
-/// Refuses to change here what the next synchronization would overwrite.
+/// Refuses to change an entry that an LDAP directory manages, because the next synchronization would
+/// overwrite the change.
 pub(super) fn refuse_directory_entry(snapshot: &Snapshot, id: PrincipalId) -> Result<(), ApiError> {
     let Some(directory) = snapshot
         .profile(id)
@@ -165,7 +166,7 @@ pub(super) fn plan_user(
         refuse_acting_as(context, snapshot, &subject)?;
     }
     if spec.disabled && context.actor().subject() == &subject {
-        // Whoever disables keeps the means to enable, so one administrator always remains.
+        // The caller stays enabled and can undo the change, so one administrator always remains.
         return Err(
             ApiError::new(ErrorKind::FailedPrecondition, "you cannot disable yourself")
                 .hint("ask another administrator"),
@@ -180,7 +181,7 @@ pub(super) fn plan_user(
         commit = commit.put_password(id, hash);
     }
     let (commit, user) = commit.put_user(snapshot, id, &spec)?;
-    // Enabling a user gives back what is bound to it.
+    // Enabling a user restores the permissions that are bound to the user.
     refuse_gain(context, snapshot, &Change::PutPrincipal(id, user))?;
     let detail = match (is_new, sets_status, password_hash) {
         (false, _, Some(_)) => format!("password of {}", spec.name),
@@ -209,7 +210,7 @@ impl Plan<()> {
 }
 
 impl Commit {
-    /// Deletes everything that signs a user in, except federated identities.
+    /// Deletes all of a user's credentials, except federated identities.
     fn without_credentials(self, snapshot: &Snapshot, user: PrincipalId) -> Self {
         self.delete(password_key(user))
             .delete(factor_key(user))
@@ -220,9 +221,6 @@ impl Commit {
 
 impl Aegis {
     /// Lists the first `count` users whose label sorts after `after`.
-    ///
-    /// # Errors
-    /// 403.
     pub fn users(&self, context: &OpContext, after: &str, count: usize) -> Result<Vec<User>, ApiError> {
         context.check("iam.user.list", &ResourceRef::Root)?;
         let snapshot = self.authorizer().snapshot();
@@ -243,9 +241,6 @@ impl Aegis {
     }
 
     /// Gets a user.
-    ///
-    /// # Errors
-    /// 403, 404.
     pub fn user(&self, context: &OpContext, name: &str) -> Result<User, ApiError> {
         context.check("iam.user.get", &ResourceRef::Root)?;
         let snapshot = self.authorizer().snapshot();
@@ -261,7 +256,7 @@ impl Aegis {
         edit: Edit<'_, UserSpec>,
     ) -> Result<Written, ApiError> {
         if !matches!(target, Target::New(_)) {
-            // Before the lookup, whose error tells whether the user exists.
+            // Check before the lookup, whose error reveals whether the user exists.
             context.check("iam.user.update", &ResourceRef::Root)?;
         }
         self.mutate(context, |snapshot| {
@@ -276,13 +271,14 @@ impl Aegis {
     /// Creates a user.
     ///
     /// # Errors
-    /// As every change; 400 for a bad name or a weak password, 401 with an ordinary token, 409 for a name in use.
+    /// 400 for an invalid name or a weak password, 401 for an ordinary access token, 409 if the name is in
+    /// use.
     pub async fn create_user(
         &self,
         context: &OpContext,
         new: &UserCreate,
     ) -> Result<Revised<User>, ApiError> {
-        // Before the costly hash; the change checks again at its own revision.
+        // Check before computing the costly hash. The mutation checks again at its own revision.
         context.check("iam.user.create", &ResourceRef::Root)?;
         refuse_ordinary_token(context)?;
         let hash = match &new.password {
@@ -307,7 +303,7 @@ impl Aegis {
     /// Updates a user. Disabling, enabling and a new password revoke all of its tokens.
     ///
     /// # Errors
-    /// As every change; 403 for the name, address or password of a user who holds what the caller does not.
+    /// 403 for changing the name, address or password of a user who holds a permission that the caller lacks.
     pub async fn change_user(
         &self,
         context: &OpContext,
@@ -347,7 +343,7 @@ impl Aegis {
     /// Deletes a user with its credentials, memberships and role bindings. Its ID is never used again.
     ///
     /// # Errors
-    /// As every change; 412 for the caller's own account.
+    /// 412 for the caller's own account.
     pub async fn delete_user(&self, context: &OpContext, name: &str) -> Result<Revised<()>, ApiError> {
         self.remove_user(context, Target::Named(name)).await
     }
@@ -376,7 +372,7 @@ impl Aegis {
                 .without_user_links(id)
                 .delete(ssh_keys_key(id))
                 .delete(consents_key(id));
-            // The import record stays, so that the next import knows of the deletion.
+            // The import record is kept, so that the next import knows about the deletion.
             commit = commit.delete(attributes_key(id));
             if let Some(profile) = snapshot.profile(id) {
                 commit = commit.replace(profile_key(id), Some(profile), None);
@@ -407,7 +403,7 @@ impl Aegis {
     /// and returns a link that sets the password.
     ///
     /// # Errors
-    /// 403 for everybody but the holder of the operator's certificate.
+    /// 403 unless the caller presents the operator's certificate.
     pub async fn recover_administrator(
         &self,
         context: &OpContext,
@@ -437,7 +433,8 @@ impl Aegis {
             spec.profile.directory = None;
             spec.profile.directory_id = None;
             spec.profile.disabled_by_directory = false;
-            // Planned as if the user had no permission boundary, which drops it.
+            // Plan against a snapshot in which the user has no permission boundary, so that the write removes
+            // it.
             let mut unbounded = snapshot.clone();
             if let Some(user) = world.principal(id) {
                 unbounded.world_mut().put_principal(

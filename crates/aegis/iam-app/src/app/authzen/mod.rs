@@ -1,12 +1,15 @@
-//! AuthZEN Authorization API 1.0: the same decisions for programs that know nothing of Hearth.
+//! The AuthZEN Authorization API 1.0, which offers Hearth's access decisions to third-party applications.
 //!
-//! A subject is `{type: user|service-account|workload, id}` and a resource `{type: root|organisation|folder|project, id}`
-//! with the ids of paths (`web/deployer`, `default/prod`); any other type is a resource of the project that its
-//! `properties.project` names, or of the application that defines the type.
-//! What is not known is denied, not an error: a caller cannot tell what does not exist from
-//! what it may not see. About others, the caller must be allowed to see the bindings of the place.
+//! A subject is `{type: user|service-account|workload, id}`, and a resource is `{type:
+//! root|organisation|folder|project, id}`. The IDs are paths such as `web/deployer` or `default/prod`. Any
+//! other type is a resource of the project named in `properties.project`, or of the application that defines
+//! the type.
 //!
-//! `properties` and `context` are what the asking program says; they serve conditions, and change nobody's rights.
+//! An unknown entity results in a denial, not an error, so a caller cannot distinguish a missing entity from
+//! a hidden one. A query about another subject requires permission to list the scope's bindings.
+//!
+//! `properties` and `context` are supplied by the caller. They are only inputs to conditions, and do not
+//! change any subject's permissions.
 
 mod target;
 
@@ -24,9 +27,9 @@ use super::ask::{given_context, would_come_by};
 use super::paths::{place_path, reason, subject_path};
 use super::{Aegis, invalid};
 
-/// Most questions in one request.
+/// Maximum number of evaluations in one request.
 const MAX_EVALUATIONS: usize = 100;
-/// Most results of a search.
+/// Maximum number of search results.
 const MAX_RESULTS: usize = 1000;
 
 /// An evaluation or a search. Unknown fields are ignored, as the specification demands.
@@ -47,7 +50,7 @@ struct Action {
 }
 
 impl AccessRequest {
-    /// Reads a request.
+    /// Parses a request from its JSON fields.
     ///
     /// # Errors
     /// 400 for a field of the wrong type.
@@ -57,7 +60,7 @@ impl AccessRequest {
     }
 }
 
-/// The entities that are not being searched for must be identified.
+/// Checks that each entity has an ID. Only the entity being searched for may omit it.
 fn require_ids(inputs: &[&Entity]) -> Result<(), ApiError> {
     match inputs.iter().find(|entity| entity.id.is_none()) {
         Some(entity) => Err(invalid(format!(
@@ -68,7 +71,7 @@ fn require_ids(inputs: &[&Entity]) -> Result<(), ApiError> {
     }
 }
 
-/// What the asking program says of the request. What it says in another form is not known.
+/// Extracts the assumptions from a request's `context`. Values of the wrong type are treated as unknown.
 fn said(context: &Map<String, Value>) -> Given {
     let number = |key: &str| context.get(key).and_then(Value::as_u64);
     Given {
@@ -82,6 +85,8 @@ fn said(context: &Map<String, Value>) -> Given {
     }
 }
 
+/// Returns the caller's real context if the subject is the caller, and otherwise one built from the
+/// assumptions.
 fn known_by(context: &OpContext, subject: &Subject, given: &Given) -> Context {
     if subject == context.actor().subject() {
         return context.actor().context();
@@ -89,8 +94,8 @@ fn known_by(context: &OpContext, subject: &Subject, given: &Given) -> Context {
     given_context(given, would_come_by(subject))
 }
 
-/// Whether the caller may ask about this: about itself always, about others where it may see the bindings. `None`: the
-/// place is none that it may see.
+/// Checks that the caller may query this subject: always for itself, and for others if it may list the
+/// scope's bindings. Returns `None` if the caller cannot see the scope.
 fn may_ask(context: &OpContext, subject: Option<&Subject>, node: Node) -> Result<Option<()>, ApiError> {
     if subject == Some(context.actor().subject()) {
         return Ok(Some(()));
@@ -103,10 +108,11 @@ fn may_ask(context: &OpContext, subject: Option<&Subject>, node: Node) -> Result
 }
 
 impl Aegis {
-    /// One decision.
+    /// Evaluates one access request.
     ///
     /// # Errors
-    /// 400 for a request without its parts, 403 for a question about others where the caller may not see bindings.
+    /// 400 for an incomplete request; 403 for a request about another subject if the caller may not list the
+    /// scope's bindings.
     pub fn evaluate(&self, context: &OpContext, asked: &AccessRequest) -> Result<Decision, ApiError> {
         let snapshot = self.authorizer().snapshot();
         let (Some(entity), Some(action), Some(resource)) = (&asked.subject, &asked.action, &asked.resource)
@@ -149,10 +155,11 @@ impl Aegis {
         })
     }
 
-    /// Several decisions, in order. Each item takes the fields that it lacks from `defaults`; an invalid one is denied.
+    /// Evaluates several requests in order. Each item takes its missing fields from `defaults`; an invalid
+    /// item is denied.
     ///
     /// # Errors
-    /// 400 for more than a hundred; 403 as [`Self::evaluate`].
+    /// 400 for more than 100 items; 403 as in [`Self::evaluate`].
     pub fn evaluate_all(
         &self,
         context: &OpContext,
@@ -193,7 +200,7 @@ impl Aegis {
         Ok(answers)
     }
 
-    /// Subjects of a type that may do something.
+    /// Searches for the subjects of a type that may perform the action on the resource.
     ///
     /// # Errors
     /// As [`Self::evaluate`].
@@ -229,7 +236,8 @@ impl Aegis {
         Ok(tuples(paths, &entity.kind))
     }
 
-    /// The scopes, or an application's listed resources, of a type on which the subject may do something.
+    /// Searches for the scopes, or an application's listed resources, of a type on which the subject may
+    /// perform the action.
     ///
     /// # Errors
     /// As [`Self::evaluate`].
@@ -279,7 +287,7 @@ impl Aegis {
         Ok(tuples(paths, &resource.kind))
     }
 
-    /// What the subject may do to the resource.
+    /// Searches for the actions that the subject may perform on the resource.
     ///
     /// # Errors
     /// As [`Self::evaluate`].
@@ -337,7 +345,7 @@ impl Aegis {
     }
 }
 
-/// The paths of that type, as AuthZEN writes them, sorted.
+/// Converts the paths of the given type to sorted AuthZEN tuples, up to [`MAX_RESULTS`].
 fn tuples(paths: impl Iterator<Item = String>, kind: &str) -> Found<Tuple> {
     let mut results: Vec<Tuple> = paths
         .filter_map(|path| {

@@ -11,14 +11,14 @@ use serde_json::{Map, Value};
 use crate::app::applications::{find_application, verbs};
 use crate::app::paths::{parse_place, parse_subject};
 
-/// The kind of every resource in a project: no policy looks at it.
+/// The kind used for every resource inside a project. No policy depends on it.
 const CHILD_KIND: &str = "resource";
 
-/// A resource, with what the request and the application's definition say about it.
+/// A resolved resource, with its attributes from the request and from the application's definition.
 pub(super) struct Target<'a> {
     pub(super) node: Node,
     pub(super) resource: ResourceRef,
-    /// The application whose resource it is, and its type there.
+    /// The application that owns the resource, and the resource's type in that application.
     pub(super) application: Option<(&'a ApplicationRecord, &'a str)>,
     name: Option<String>,
     tags: Option<BTreeMap<String, String>>,
@@ -26,7 +26,8 @@ pub(super) struct Target<'a> {
 
 pub(super) fn find_subject(snapshot: &Snapshot, entity: &Entity) -> Option<Subject> {
     let id = entity.id.as_deref().filter(|_| entity.kind != "group")?;
-    // Applications know their users by `sub`. It comes first, so that no username can stand in for another user's ID.
+    // Applications identify users by `sub`. Try it first, so that a username cannot impersonate another
+    // user's ID.
     let by_sub = id
         .parse()
         .ok()
@@ -36,7 +37,8 @@ pub(super) fn find_subject(snapshot: &Snapshot, entity: &Entity) -> Option<Subje
     by_sub.or_else(|| parse_subject(snapshot, &format!("{}/{id}", entity.kind)).ok())
 }
 
-/// The application that defines a resource type. If several do, the type or the action must begin with its name.
+/// Finds the application that defines a resource type. If several do, the type or the action must start with
+/// the application's name.
 pub(super) fn find_type<'a>(
     snapshot: &'a Snapshot,
     kind: &'a str,
@@ -61,7 +63,7 @@ fn is_scope(kind: &str) -> bool {
     matches!(kind, "root" | "organisation" | "folder" | "project")
 }
 
-/// The properties that are strings, numbers or booleans.
+/// Returns the properties that are strings, numbers or booleans, as text.
 fn scalars(properties: &Map<String, Value>) -> impl Iterator<Item = (&String, String)> {
     properties.iter().filter_map(|(key, value)| match value {
         Value::String(text) => Some((key, text.clone())),
@@ -103,7 +105,8 @@ impl<'a> Target<'a> {
             let mut all = listed.map(|one| one.tags.clone()).unwrap_or_default();
             all.extend(scalars(&entity.properties).map(|(key, value)| (key.clone(), value)));
             all.extend(tags.into_iter().flatten());
-            // An application may let its users name a resource's properties.
+            // An application's users may control the names of a resource's properties, so drop any that would
+            // pose as subject or action properties.
             all.retain(|key, _| !key.starts_with("subject.") && !key.starts_with("action."));
             name = name.or(Some(id));
             tags = Some(all);
@@ -124,7 +127,8 @@ impl<'a> Target<'a> {
         }
     }
 
-    /// The full name of an action; on an application's resource, the verb is enough.
+    /// Returns the full permission name for an action. On an application's resource, the action may be just
+    /// the verb.
     pub(super) fn permission(&self, action: &str) -> String {
         match self.application {
             Some((application, kind)) if !action.contains('.') => {
