@@ -1,5 +1,8 @@
-//! Networks of projects in the store. All of a project are one record: so no two that overlap can come into being, and a VM
-//! that is created guards it. A network that no VM was in at a quota's revision is empty while that stands.
+//! Storage of projects' private networks.
+//!
+//! All networks of a project share one record, so concurrent requests cannot create overlapping networks, and
+//! creating a VM can guard on that record's revision. Every VM creation writes the project's quota. A network
+//! that had no VMs at some revision of the quota therefore stays empty while that revision is current.
 
 use std::collections::BTreeSet;
 
@@ -10,10 +13,11 @@ use crate::records::{NetworksRecord, NumberRecord, VERSION};
 use crate::requests::WriteSet;
 use crate::{Store, StoreError, Stored, decode, encode, keys, unchanged, while_doing};
 
-/// What an agent says that it can do, if it keeps projects' networks apart.
+/// Feature reported by an agent that isolates projects' networks from each other.
 pub const NETWORKS: &str = "networks";
 
-/// What a change of a project's networks does to the cluster's numbers.
+/// The cluster-wide network number that is claimed or released together with a change to a project's
+/// networks.
 #[derive(Clone, Copy, Debug)]
 pub enum Number {
     Take(u16),
@@ -21,7 +25,7 @@ pub enum Number {
 }
 
 impl Store {
-    /// A project's networks.
+    /// Returns a project's networks, or an empty record with revision 0 if it has none.
     pub async fn networks(&self, project: ProjectId) -> Result<Stored<NetworksRecord>, StoreError> {
         let found = self.get(&keys::networks(project)).await?;
         Ok(found.unwrap_or_else(|| Stored {
@@ -33,7 +37,7 @@ impl Store {
         }))
     }
 
-    /// The networks of all projects, and the revision at which they were read.
+    /// Returns the revision of the read and the networks of all projects.
     pub async fn all_networks(&self) -> Result<(i64, Vec<(ProjectId, NetworksRecord)>), StoreError> {
         let listed = self.client().list(keys::NETWORKS).await;
         let listed = listed.map_err(while_doing("reading all networks"))?;
@@ -46,14 +50,14 @@ impl Store {
         Ok((listed.revision, all))
     }
 
-    /// Numbers of networks that are taken.
+    /// Returns the network numbers that are in use.
     pub async fn network_numbers(&self) -> Result<BTreeSet<u16>, StoreError> {
         let taken = self.client().list(keys::NETWORK_NUMBERS).await;
         let taken = taken.map_err(while_doing("reading the networks' numbers"))?;
         Ok(taken.kvs.iter().filter_map(|kv| keys::last(&kv.key)).collect())
     }
 
-    /// Writes a project's networks, if they are as they were read and `guard` holds; false when not.
+    /// Writes a project's networks. Returns false if the record changed since it was read or `guard` fails.
     pub async fn update_networks(
         &self,
         project: ProjectId,
@@ -67,7 +71,10 @@ impl Store {
         Ok(self.txn("changing a network", txn).await?.succeeded)
     }
 
-    /// Writes a project's networks, if they are as they were read and the number is free; false when not.
+    /// Writes a project's networks and claims or releases a network number in the same transaction.
+    ///
+    /// Returns false if the record changed since it was read, the number to claim is in use, or a guard of
+    /// `write_set` fails.
     pub async fn write_networks(
         &self,
         project: ProjectId,

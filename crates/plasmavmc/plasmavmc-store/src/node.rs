@@ -1,4 +1,4 @@
-//! Nodes in the store.
+//! Reading, registering, updating and deleting node records.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,7 @@ use crate::requests::WriteSet;
 use crate::vm::READ_BATCH;
 use crate::{Store, StoreError, Stored, decode, encode, keys, pairs, retry, unchanged};
 
-/// A node at one revision.
+/// A node's record, resource claims and liveness, all read at one revision.
 #[derive(Clone, Debug)]
 pub struct NodeSnapshot {
     pub name: Name,
@@ -21,12 +21,12 @@ pub struct NodeSnapshot {
 }
 
 impl NodeSnapshot {
-    /// Whether it can be given work. An unsupported agent keeps its lease, but gets no session.
+    /// Whether the node can be assigned work. An unsupported agent keeps its lease, but gets no session.
     pub fn takes_work(&self) -> bool {
         self.alive && is_supported_agent(&self.info.value.features)
     }
 
-    /// As the scheduler sees it.
+    /// Returns the scheduler's view of the node.
     pub fn view(&self) -> NodeView {
         NodeView {
             name: self.name.to_string(),
@@ -64,7 +64,8 @@ impl NodeSnapshot {
 }
 
 impl NodeSnapshot {
-    /// What it can do beside running guests: its agent's features, its accelerator, `volumes:CLASS` and `bridge:NETWORK`.
+    /// Returns the features that placement can require: those of the agent, the accelerator, `volumes:CLASS`
+    /// and `bridge:NETWORK`.
     fn features(&self) -> BTreeSet<String> {
         let info = &self.info.value;
         let classes = info.storage_classes.iter();
@@ -81,15 +82,15 @@ impl NodeSnapshot {
 
 /// Whether an agent with these features is of release 42771329 or later.
 ///
-/// Every agent of that release reports the trash, and no earlier one does. Servers assume all other features that do not
-/// depend on the host.
+/// Every agent since that release reports the trash feature, and no earlier one does. Servers assume that
+/// such an agent also has all other features that do not depend on the host.
 pub fn is_supported_agent<'a>(features: impl IntoIterator<Item = &'a String>) -> bool {
     features
         .into_iter()
         .any(|feature| feature == plasmavmc_client::trash::FEATURE)
 }
 
-/// Why such an agent gets no work, and what the operator must do.
+/// Returns the message that explains why an unsupported agent gets no work and how to upgrade it.
 pub fn unsupported_agent_message(node: &Name) -> String {
     format!(
         "the agent of node `{node}` is older than release 42771329, and cannot run beside this build; run `hearth down` on every \
@@ -97,13 +98,13 @@ pub fn unsupported_agent_message(node: &Name) -> String {
     )
 }
 
-/// What a node must be able to do for a VM with volumes of a class.
+/// Returns the node feature required by a VM with volumes of `class`.
 pub fn volume_feature(class: StorageClass) -> String {
     format!("volumes:{}", class.as_str())
 }
 
 impl Store {
-    /// All nodes at one revision, by name.
+    /// Returns all nodes, read at one revision and ordered by name.
     pub async fn nodes(&self) -> Result<Vec<NodeSnapshot>, StoreError> {
         let reads = [Op::list(keys::NODES), Op::list(keys::SESSIONS)];
         let outcome = self.txn("reading nodes", Txn::new().then(reads)).await?;
@@ -118,7 +119,7 @@ impl Store {
                 continue;
             };
             let alloc_key = keys::node_alloc(&name);
-            // Pairs are in the order of their keys.
+            // Chainfire returns the pairs sorted by key.
             let at = below.binary_search_by(|kv| kv.key.as_ref().cmp(alloc_key.as_bytes()));
             let alloc = at.ok().and_then(|at| below.get(at)).map(decode).transpose()?;
             nodes.push(NodeSnapshot {
@@ -134,7 +135,7 @@ impl Store {
         Ok(nodes)
     }
 
-    /// The keys of all nodes and sessions with the revisions of their last change, at one revision.
+    /// Returns the revision of the read and the modification revision of every node key and session key.
     pub async fn node_revisions(&self) -> Result<(i64, BTreeMap<Vec<u8>, i64>), StoreError> {
         let reads = [Op::list_keys(keys::NODES), Op::list_keys(keys::SESSIONS)];
         let outcome = self
@@ -145,7 +146,7 @@ impl Store {
         Ok((outcome.revision, revisions))
     }
 
-    /// The pairs of those of the keys that exist.
+    /// Reads `keys` in batches and returns the key-value pairs that exist.
     pub async fn read_keys(&self, keys: &[Vec<u8>]) -> Result<Vec<KeyValue>, StoreError> {
         let mut found = Vec::with_capacity(keys.len());
         for batch in keys.chunks(READ_BATCH) {
@@ -156,7 +157,6 @@ impl Store {
         Ok(found)
     }
 
-    /// One node.
     pub async fn node(&self, name: &Name) -> Result<Option<NodeSnapshot>, StoreError> {
         let reads = [
             Op::get(keys::node_info(name)),
@@ -179,7 +179,8 @@ impl Store {
         }))
     }
 
-    /// Writes what people have set of a node, if it is as it was read; false when it is not.
+    /// Writes a node's record after an administrator has edited it. Returns false if the record changed since
+    /// it was read or a guard of `write_set` fails.
     pub async fn change_node(
         &self,
         node: &NodeSnapshot,
@@ -195,7 +196,10 @@ impl Store {
         Ok(self.txn("changing a node", txn).await?.succeeded)
     }
 
-    /// Forgets a node without claims, if it is as it was read and has no session; false when it is not so.
+    /// Deletes a node. The caller must have checked that `node` has no claims.
+    ///
+    /// Returns false if the node has a session, or if its record or claims changed since they were read. This
+    /// keeps a concurrent placement or reconnect from racing with the deletion.
     pub async fn delete_node(&self, node: &NodeSnapshot, write_set: WriteSet) -> Result<bool, StoreError> {
         let info = keys::node_info(&node.name);
         let alloc = keys::node_alloc(&node.name);
@@ -212,7 +216,8 @@ impl Store {
         Ok(self.txn("deleting a node", txn).await?.succeeded)
     }
 
-    /// Keeps what an agent says about its node, if that is news. What people have set stays.
+    /// Stores the node record that an agent reported, if it differs from the stored one. Fields set by
+    /// administrators are preserved.
     pub async fn register_node(&self, name: &Name, says: &NodeRecord) -> Result<(), StoreError> {
         let key = keys::node_info(name);
         retry("registering a node", || async {
@@ -243,7 +248,7 @@ pub fn no_claims() -> AllocRecord {
     }
 }
 
-/// `NAME` of `/plasmavmc/v1/nodes/NAME` + `suffix`.
+/// Extracts `NAME` from a key of the form `/plasmavmc/v1/nodes/NAME` followed by `suffix`.
 pub fn name_of(key: &[u8], suffix: &str) -> Option<Name> {
     std::str::from_utf8(key)
         .ok()?

@@ -1,4 +1,4 @@
-//! Observations in the store, and what a node's session reads.
+//! Applies the VM status reports (observations) that agents send, and reads the VMs assigned to a node.
 
 use chainfire_client::{Op, Txn};
 use hearth_types::{Name, ProjectId, VmId};
@@ -9,20 +9,20 @@ use crate::vm::READ_BATCH;
 use crate::volume::VolumesSeen;
 use crate::{Store, StoreError, Stored, decode, encode, keys, retry, unchanged};
 
-/// What became of an observation.
+/// The result of applying an observation.
 #[derive(Debug)]
 pub enum Observed {
-    /// It is kept, or it was no news.
+    /// The observation was stored, or it changed nothing.
     Accepted,
-    /// The VM is gone and everything of it is free.
+    /// The VM is deleted and all its resources are released.
     Released,
-    /// There is no such VM on this node any more.
+    /// The VM is no longer assigned to this node.
     NotAssigned,
-    /// It must not change anything.
+    /// The observation was rejected and not stored.
     Refused(Refused),
 }
 
-/// The assignments of a node at one revision.
+/// The VMs assigned to a node, and the revision at which the assignments were listed.
 #[derive(Debug)]
 pub struct Assignments {
     pub revision: i64,
@@ -30,7 +30,11 @@ pub struct Assignments {
 }
 
 impl Store {
-    /// Takes an observation of `vm` by `node` over, with everything that follows from it, in one transaction.
+    /// Applies `node`'s observation of `vm`.
+    ///
+    /// Changes that the observation confirms (updates, ports, machine type, disks) are committed first, each
+    /// followed by a fresh read of the VM. The observation is then stored in one transaction with its effects
+    /// on DNS, operations, volumes and usage.
     pub async fn observe(
         &self,
         node: &Name,
@@ -58,7 +62,8 @@ impl Store {
                 return Ok(None);
             }
             if self.release_stopped_vms {
-                // Before the report ends the operation, so that the room is free when a stop is done.
+                // Update the claim before the report ends the operation, so that the capacity is already free
+                // when a stop completes.
                 let change = self.settling_idle(&record, Some(seen)).await?;
                 if !change.writes.is_empty() && !self.commit("updating a VM's claim", change).await? {
                     return Ok(None);
@@ -78,8 +83,8 @@ impl Store {
         .await
     }
 
-    /// Records the machine type that a guest runs with, so that other nodes start it with the same. True if the record must be
-    /// read again.
+    /// Records the machine type that a guest runs with, so that other nodes start it with the same type.
+    /// Returns true if the caller must read the VM record again.
     async fn pin_machine_type(
         &self,
         vm: &Stored<VmRecord>,
@@ -101,7 +106,10 @@ impl Store {
         Ok(true)
     }
 
-    /// Writes an observation and the published name; true when it stands.
+    /// Stores an observation and publishes or withdraws the VM's DNS name.
+    ///
+    /// Returns false if a guard failed. The guards on the VM record and the previous observation ensure that
+    /// the decision to accept the report was made on current data.
     async fn keep(
         &self,
         vm: &Stored<VmRecord>,
@@ -157,7 +165,7 @@ impl Store {
         Ok(Some((decode(record)?, outcome.get(1).map(decode).transpose()?)))
     }
 
-    /// Everything assigned to a node.
+    /// Returns the VMs that are placed on `node` or migrating to it.
     pub async fn assignments(&self, node: &Name) -> Result<Assignments, StoreError> {
         let prefix = keys::assigned_to(node);
         let listing = self
@@ -192,7 +200,7 @@ impl Store {
         })
     }
 
-    /// A VM, if it is placed on this node or on its way there.
+    /// Returns a VM if it is placed on `node` or migrating to it.
     pub async fn assigned_vm(
         &self,
         project: ProjectId,
@@ -206,7 +214,8 @@ impl Store {
     }
 }
 
-/// True when only counters differ: writing it would make revisions for nothing.
+/// Whether two observations differ only in sequence number, time and reporter. Storing the new one would only
+/// waste a revision.
 fn is_no_news(before: &ObservedRecord, seen: &ObservedRecord) -> bool {
     let same = |record: &ObservedRecord| ObservedRecord {
         seq: 0,
@@ -218,7 +227,7 @@ fn is_no_news(before: &ObservedRecord, seen: &ObservedRecord) -> bool {
 }
 
 fn tracked(vm: &VmRecord, observed: Option<&Stored<ObservedRecord>>) -> Tracked {
-    // What was seen of an earlier incarnation says nothing about this one.
+    // An observation from an earlier epoch says nothing about the current instance of the VM.
     let observed = observed
         .map(|observed| &observed.value)
         .filter(|seen| seen.epoch == vm.placed.epoch);

@@ -1,5 +1,8 @@
-//! Operations in the store. Each is written in the transaction of the request that began it, and advanced in the
-//! transactions that change what it waits for; the reconciler looks after those that nothing of the kind has reached.
+//! Records of long-running operations.
+//!
+//! An operation is created in the transaction of the request that starts it, and advanced in the transactions
+//! that change the state it is waiting for. The reconciler completes or times out the operations that no such
+//! transaction has ended.
 
 use chainfire_client::{Compare, Txn};
 use hearth_types::{Name, ProjectId, VmId, VolumeId};
@@ -14,19 +17,21 @@ use crate::records::{ObservedRecord, Record, VmRecord};
 use crate::requests::{EndTimes, WriteSet};
 use crate::{Store, StoreError, Stored, encode, keys, unchanged};
 
-/// Steps of one operation that are kept; a VM that goes to and fro has its last ones.
+/// Maximum number of steps stored per operation. Beyond it, the first two steps and the most recent ones are
+/// retained.
 const MAX_STEPS: usize = 32;
-/// Younger operations are left to the observations that they wait for. (There are no more open ones than VMs.)
+/// Minimum age at which the reconciler examines an open operation. Younger ones are left to the observations
+/// that they are waiting for. (Open operations do not outnumber VMs.)
 const SETTLE_AFTER_MS: i64 = 3000;
 
-/// A VM's last operation, as the VM's record names it.
+/// A reference from a VM's or volume's record to its latest operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OperationRef {
     pub id: Uuid,
     pub kind: OperationKind,
 }
 
-/// An operation.
+/// A long-running operation on a VM or volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OperationRecord {
     pub version: u32,
@@ -38,16 +43,17 @@ pub struct OperationRecord {
     pub project_id: ProjectId,
     pub vm: VmId,
     pub vm_name: Name,
-    /// Who asked for it.
+    /// The principal that requested the operation.
     pub who: String,
     pub goal: Goal,
-    /// The volume that it is about. Then `vm` is the VM that it is attached to or detached from, or none.
+    /// Set for an operation on a volume. `vm` is then the VM that the volume is attached to or detached from,
+    /// if there is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume: Option<VolumeTarget>,
-    /// The VM is to be on another node.
+    /// Set if the operation moves the VM to another node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub passage: Option<MigrationGoal>,
-    /// How far it is, or what it has come to, for people.
+    /// Human-readable description of the progress or result.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub detail: Option<String>,
     /// Earlier operations of the same VM or volume that were open when this one began.
@@ -55,7 +61,7 @@ pub struct OperationRecord {
     pub concurrent: Vec<Uuid>,
     pub state: OperationState,
     pub steps: Vec<StepRecord>,
-    /// Why it has failed, or what is in its way.
+    /// Why the operation failed, or what currently blocks it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
     pub created_at_ms: i64,
@@ -63,7 +69,7 @@ pub struct OperationRecord {
     pub ended_at_ms: Option<i64>,
 }
 
-/// What has to be so of a volume.
+/// The volume that an operation acts on, and the state that it must reach.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeTarget {
     pub id: VolumeId,
@@ -71,19 +77,19 @@ pub struct VolumeTarget {
     pub goal: VolumeGoal,
 }
 
-/// Where a VM is to be.
+/// The source and destination of a migration operation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MigrationGoal {
     pub from: Name,
     pub to: Name,
-    /// The VM's epoch there.
+    /// The VM's epoch on the destination node.
     pub epoch: u64,
-    /// How long the guest had stood still when it was sent.
+    /// How long the guest had been paused on the source node at the handover.
     #[serde(default)]
     pub stood_ms: u64,
 }
 
-/// What was seen on the way, and when.
+/// A step that an operation has reached, with its time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StepRecord {
     pub name: String,
@@ -99,12 +105,12 @@ impl OperationRecord {
         self
     }
 
-    /// The kind that users see.
+    /// Returns the kind that users see.
     pub fn kind_name(&self) -> &str {
         self.shown_as.as_deref().unwrap_or(self.kind.as_str())
     }
 
-    /// When its time limit began: after the queue, and after a copy, which has none.
+    /// Returns when the operation's time limit started. Time spent queued or copying data does not count.
     pub(crate) fn started_at_ms(&self) -> i64 {
         if let Some(copied) = self
             .steps
@@ -119,11 +125,11 @@ impl OperationRecord {
             .map_or(self.created_at_ms, |step| step.at_ms)
     }
 
-    /// True until it has ended.
     pub const fn is_open(&self) -> bool {
         !self.state.is_over()
     }
 
+    /// Appends a step, unless it repeats the last one.
     pub fn step(&mut self, name: &str, now_ms: i64) {
         if self.steps.last().is_some_and(|last| last.name == name) {
             return;
@@ -137,7 +143,7 @@ impl OperationRecord {
         });
     }
 
-    /// Ends it.
+    /// Ends the operation: as failed if an error message is given, otherwise as done.
     pub fn end(mut self, failed: Option<String>, now_ms: i64) -> Self {
         self.state = match failed {
             None => OperationState::Done,
@@ -149,10 +155,10 @@ impl OperationRecord {
         self
     }
 
-    /// As it stands after an observation of its VM in the VM's current epoch.
+    /// Returns the operation as updated by an observation from the VM's current epoch.
     pub fn after(&self, vm: &VmRecord, seen: &ObservedRecord, now_ms: i64) -> Self {
         if self.passage.as_ref().is_some_and(|aim| seen.epoch < aim.epoch) {
-            // It is still where it was: what it does there is another matter.
+            // The observation comes from the source node, so it says nothing about the migration's goal.
             return self.clone();
         }
         let sight = Sight {
@@ -183,7 +189,7 @@ impl OperationRecord {
         next
     }
 
-    /// As it stands after a change of its volume.
+    /// Returns the operation as updated by a change to its volume.
     pub(crate) fn after_volume(&self, volume: &Volume, now_ms: i64) -> Self {
         let Some(aim) = self.volume.as_ref().filter(|_| volume.moving.is_none()) else {
             return self.clone();
@@ -212,7 +218,8 @@ impl OperationRecord {
 }
 
 impl MigrationGoal {
-    /// What it has come to, once the guest goes on; `stood_ms`: how long it had stood still there.
+    /// Describes the completed migration. The reported downtime is the sum of the guest's pauses on both
+    /// nodes.
     fn arrived(&self, desired: Desired, stood_ms: u64) -> String {
         if desired == Desired::Stopped {
             return format!("moved from {} to {}", self.from, self.to);
@@ -239,7 +246,6 @@ const fn word(phase: Phase) -> &'static str {
 }
 
 impl Store {
-    /// One operation.
     pub async fn operation(
         &self,
         project: ProjectId,
@@ -248,7 +254,8 @@ impl Store {
         self.get(&keys::operation(project, id)).await
     }
 
-    /// What goes into the transaction of an observation about the VM's operation.
+    /// Returns the writes that advance the VM's open operations, for the transaction that stores an
+    /// observation.
     pub async fn advancing(
         &self,
         vm: &VmRecord,
@@ -259,13 +266,13 @@ impl Store {
             .await
     }
 
-    /// What goes into the transaction that frees a VM.
+    /// Returns the writes that complete the VM's open operations, for the transaction that releases the VM.
     pub(crate) async fn completing(&self, vm: &VmRecord, now_ms: i64) -> Result<WriteSet, StoreError> {
         self.changing_operations(vm.project_id, vm.operation, |open| open.clone().end(None, now_ms))
             .await
     }
 
-    /// Operations of a project after a position, oldest first, and the position to go on from when there are more.
+    /// Returns a page of operations, oldest first, and the cursor for the next page if there is one.
     pub async fn operations_page(
         &self,
         prefix: &str,
@@ -279,7 +286,7 @@ impl Store {
         Ok((records, next))
     }
 
-    /// As [`Self::operations_page`], from the newest to the oldest.
+    /// Like [`Self::operations_page`], but newest first.
     pub async fn newest_operations(
         &self,
         prefix: &str,
@@ -311,8 +318,10 @@ impl Store {
         Ok((records, next))
     }
 
-    /// Brings every open operation to where it stands: those whose VM has moved on without them, and those that take
-    /// longer than `limit_ms`. How many were changed. Idempotent; can be cut anywhere.
+    /// Updates open operations whose VM or volume has changed without advancing them, and fails those that
+    /// have run longer than `limit_ms`. Returns the number of operations changed.
+    ///
+    /// This is idempotent and safe to interrupt at any point.
     pub async fn settle_operations(
         &self,
         times: &mut EndTimes,
@@ -339,6 +348,7 @@ impl Store {
         Ok(settled)
     }
 
+    /// Reconciles one open operation. Returns true if it was changed.
     async fn settle(
         &self,
         open: &Stored<OperationRecord>,
@@ -370,7 +380,7 @@ impl Store {
                     .as_ref()
                     .is_some_and(|moving| moving.operation == operation.id)
                 {
-                    // It ends with the migration.
+                    // The migration ends this operation when it finishes.
                     return Ok(false);
                 }
                 let seen = view.observed.as_ref().map(|seen| &seen.value);
@@ -411,7 +421,7 @@ impl Store {
     }
 }
 
-/// One that is written in the transaction of its request.
+/// Returns the write that creates an operation, for the transaction of its request.
 pub fn beginning(operation: &OperationRecord) -> Result<WriteSet, StoreError> {
     let key = keys::operation(operation.project_id, operation.id);
     Ok(WriteSet {
@@ -420,7 +430,7 @@ pub fn beginning(operation: &OperationRecord) -> Result<WriteSet, StoreError> {
     })
 }
 
-/// One that is written in the place of what was read.
+/// Returns the guarded write that replaces `before` with `after`. It is empty if they are equal.
 pub fn replacing(before: &Stored<OperationRecord>, after: &OperationRecord) -> Result<WriteSet, StoreError> {
     if before.value == *after {
         return Ok(WriteSet::default());

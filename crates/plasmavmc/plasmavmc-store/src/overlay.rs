@@ -1,4 +1,4 @@
-//! The overlay's settings, and what nodes report of their own networks.
+//! Settings of the overlay network, and the host network state that nodes report.
 
 use std::net::IpAddr;
 
@@ -10,7 +10,6 @@ use crate::{Store, StoreError, Stored};
 
 pub const OVERLAY: &str = "/plasmavmc/v1/hostnetworks/overlay";
 
-/// The overlay's settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OverlayRecord {
     pub version: u32,
@@ -30,18 +29,18 @@ impl Default for OverlayRecord {
 
 impl Record for OverlayRecord {}
 
-/// A node's report of its own network. Agents that predate unicast tunnels send none.
+/// A node's report of its host network. Agents that predate unicast tunnels send none.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeNetwork {
-    /// Its cluster address and prefix length.
+    /// The node's cluster address and prefix length.
     pub address: Option<(IpAddr, u8)>,
     pub public_key: Option<String>,
     pub wireguard_missing: Option<String>,
     pub encrypted: bool,
     pub overlay_error: Option<String>,
     pub bridges: Vec<NodeBridge>,
-    /// Its kernel differs from the desired state, and the agent cannot repair that.
+    /// The kernel's network state differs from the desired state, and the agent cannot repair it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_drifted: bool,
 }
@@ -55,13 +54,13 @@ pub struct NodeBridge {
 }
 
 impl NodeRecord {
-    /// Whether its guests can reach those of other nodes at all.
+    /// Whether the node's guests can reach guests on other nodes.
     pub fn is_routed(&self) -> bool {
         self.network_mode == NetworkMode::Routed
     }
 }
 
-/// The bits of an address that its prefix covers.
+/// Returns the network part of an address, left-aligned in 128 bits, and its prefix length.
 fn network_bits((address, prefix): (IpAddr, u8)) -> (u128, u8) {
     let bits = match address {
         IpAddr::V4(address) => u128::from(address.to_bits()) << 96,

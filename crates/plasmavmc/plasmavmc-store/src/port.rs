@@ -1,7 +1,7 @@
 //! The ports of a VM: one for each NIC.
 //!
-//! NIC 0 keeps its network, address and security groups in the VM record's own fields, where every build finds them.
-//! [`VmRecord::ports`] and [`VmRecord::set_port`] hide that difference.
+//! For compatibility with older builds, the network, address and security groups of NIC 0 are stored directly
+//! in the VM record. [`VmRecord::ports`] and [`VmRecord::set_port`] hide that difference.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -33,11 +33,11 @@ pub struct Port {
     pub options: PortOptions,
 }
 
-/// What a port has besides its network, address and security groups.
+/// A port's settings other than its network, address and security groups.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PortOptions {
-    /// The VM's generation in which the NIC was added. It tells apart NICs that had the same index.
+    /// The VM's generation in which the NIC was added. It distinguishes NICs that reuse an index.
     pub serial: u64,
     /// `None`: derived from the address.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -49,7 +49,7 @@ pub struct PortOptions {
     pub ipv6: Option<Ipv6Addr>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub allowed: Vec<AllowedAddress>,
-    /// `None`: that of the network.
+    /// `None`: the network's MTU.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mtu: Option<u16>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -60,7 +60,7 @@ pub struct PortOptions {
     pub bridged: BridgedOptions,
 }
 
-/// What a VM's record has about its NICs beyond the first release's fields.
+/// The NIC data of a VM record that the first release's fields cannot hold.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Nics {
@@ -85,23 +85,25 @@ impl Port {
         self.options.mac.unwrap_or(derived)
     }
 
-    /// The number of its private network.
+    /// Returns the number of the port's network, or `None` for the shared network.
     pub fn network_number(&self) -> Option<u16> {
         self.network.as_ref().map(|network| network.number)
     }
 
-    /// Its network, if that is a bridged one.
+    /// Returns the bridge settings if the port is in a bridged network.
     pub fn bridge(&self) -> Option<&VmBridge> {
         self.network.as_ref()?.options.bridge.as_ref()
     }
 
-    /// The network in which its DNS records are visible; 0 for everywhere.
+    /// Returns the number of the network in which the port's DNS records are visible, or 0 if they are
+    /// visible everywhere.
     pub(crate) fn dns_network(&self) -> u16 {
         let private = self.network_number().filter(|_| self.bridge().is_none());
         private.unwrap_or(0)
     }
 
-    /// Sets its IPv6 address from its IPv4 address and its network. `shared` is the IPv6 subnet of the shared network.
+    /// Derives the port's IPv6 address from its IPv4 address and its network. `shared` is the IPv6 subnet of
+    /// the shared network.
     pub fn derive_ipv6(&mut self, shared: Option<plasmavmc_core::Subnet6>) {
         let subnet = self
             .network
@@ -114,7 +116,7 @@ impl Port {
         self.options.ipv6.or(self.options.bridged.static_ipv6)
     }
 
-    /// The addresses that it has from the static ranges of its bridged network.
+    /// Returns the addresses that the port holds from the static ranges of its bridged network.
     pub fn static_addresses(&self) -> Vec<IpAddr> {
         let has_lan_dhcp = self.bridge().is_some_and(|bridge| bridge.addresses.is_none());
         let own = Some(self.address).filter(|_| self.options.bridged.static_ipv4);
@@ -127,14 +129,14 @@ impl Port {
             .collect()
     }
 
-    /// The addresses that its DNS records have.
+    /// Returns the addresses to publish in the port's DNS records.
     pub fn addresses(&self) -> Vec<IpAddr> {
         let ipv4 = Some(self.address).filter(|address| !address.is_unspecified());
         let ipv4 = ipv4.map(IpAddr::V4).into_iter();
         ipv4.chain(self.ipv6().map(IpAddr::V6)).collect()
     }
 
-    /// Its allowed single addresses.
+    /// Returns the port's allowed addresses that are single addresses rather than ranges.
     pub fn virtual_ips(&self) -> impl Iterator<Item = Ipv4Addr> {
         self.options
             .allowed
@@ -142,7 +144,8 @@ impl Port {
             .filter_map(|allowed| allowed.range.single())
     }
 
-    /// The request that creates a NIC like this one, less its network and security groups. `None` if that is a plain NIC 0.
+    /// Returns the request that would create this NIC, without its network and security groups. Returns
+    /// `None` for a NIC 0 with default options.
     pub(crate) fn options_request(&self) -> Option<NicCreate> {
         let options = &self.options;
         let mut request = NicCreate::default();
@@ -166,7 +169,7 @@ impl Port {
         Some(request)
     }
 
-    /// The features that a node needs for it.
+    /// Returns the features that a node needs to provide this port.
     pub fn features(&self) -> BTreeSet<String> {
         let network = self.network.as_ref().map(|network| &network.options);
         let has_options =
@@ -189,7 +192,6 @@ impl Port {
 }
 
 impl VmRecord {
-    /// NIC 0.
     pub fn primary_port(&self) -> Port {
         Port {
             index: 0,
@@ -210,13 +212,14 @@ impl VmRecord {
         self.ports().into_iter().find(|port| port.index == index)
     }
 
-    /// Whether it has, or still claims, an address in a private network.
+    /// Whether the VM has an address in the given private network, including one still claimed by a retired
+    /// port.
     pub fn is_in_network(&self, number: u16) -> bool {
         let mut others = self.nics.secondary.iter().chain(&self.nics.retired);
         self.network_number() == Some(number) || others.any(|port| port.network_number() == Some(number))
     }
 
-    /// The `nics` of the request that creates a VM like this one.
+    /// Returns the `nics` field of a request that would create this VM.
     pub(crate) fn nic_requests(&self) -> Vec<NicCreate> {
         let secondary = self.nics.secondary.iter().filter_map(|port| {
             let mut request = port.options_request()?;

@@ -1,7 +1,8 @@
 //! The claims that a VM's ports hold: addresses, virtual IPs and chosen MAC addresses.
 //!
-//! A claim is taken and released in the transaction that changes the VM's record, and only by a VM that it names. A virtual
-//! IP has the key of an ordinary address, so neither can be taken while the other exists. VMs of one project may share it.
+//! A claim is taken and released in the transaction that changes the VM's record, and only a VM that holds a
+//! claim can release it. A virtual IP uses the same key as an ordinary address, so an address cannot be both
+//! at once. VMs of the same project may share a virtual IP.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +18,7 @@ use crate::{Store, StoreError, Stored, encode, keys, unchanged};
 /// Claims by key.
 pub type Claims = BTreeMap<String, ClaimRecord>;
 
-/// An address or MAC address that another VM has.
+/// The IP or MAC address that could not be claimed because another VM holds it.
 #[derive(Debug)]
 pub struct Taken(pub String);
 
@@ -33,7 +34,7 @@ fn plain_claim(project_id: ProjectId, vm: VmId) -> ClaimRecord {
     }
 }
 
-/// The claim of a port's own address.
+/// Returns the claim for a port's own address.
 pub fn address_claim(project: ProjectId, vm: VmId, port: &Port) -> ClaimRecord {
     ClaimRecord {
         security_groups: port.security_groups.clone(),
@@ -42,7 +43,7 @@ pub fn address_claim(project: ProjectId, vm: VmId, port: &Port) -> ClaimRecord {
     }
 }
 
-/// The claims of `ports`. Of two ports with the same key, the later one counts.
+/// Returns the claims of `ports`. If two ports claim the same key, the later one wins.
 pub fn claims_of(project: ProjectId, vm: VmId, ports: &[Port]) -> Claims {
     let mut claims = Claims::new();
     for port in ports {
@@ -79,7 +80,7 @@ pub fn claims_of(project: ProjectId, vm: VmId, ports: &[Port]) -> Claims {
 }
 
 impl VmRecord {
-    /// All claims of its ports, the retired ones included.
+    /// Returns the claims of all the VM's ports, including retired ones.
     pub fn port_claims(&self) -> Claims {
         let ports = [self.nics.retired.clone(), self.ports()].concat();
         claims_of(self.project_id, self.id, &ports)
@@ -93,14 +94,14 @@ impl VmRecord {
     }
 }
 
-/// Makes a virtual IP's owner and groups follow from its holders. `None` if it has none.
+/// Recomputes a virtual IP's owner and security groups from its holders. Returns `None` if it has no holders.
 fn summarized(mut claim: ClaimRecord) -> Option<ClaimRecord> {
     claim.vm = *claim.holders.keys().next()?;
     claim.security_groups = claim.holders.values().flatten().cloned().collect();
     Some(claim)
 }
 
-/// What remains of a claim without `vm`.
+/// Removes `vm` from a claim. Returns `None` if no holder remains. Another VM's claim is returned unchanged.
 fn without(mut claim: ClaimRecord, vm: VmId) -> Option<ClaimRecord> {
     if claim.holders.is_empty() {
         return (claim.vm != vm).then_some(claim);
@@ -109,7 +110,8 @@ fn without(mut claim: ClaimRecord, vm: VmId) -> Option<ClaimRecord> {
     summarized(claim)
 }
 
-/// The claim once `wanted` is added to what other VMs hold. `None` if they exclude each other.
+/// Merges a requested claim into the claim that other VMs hold. Returns `None` on a conflict: only a virtual
+/// IP can be shared, and only within one project.
 fn joined(others: Option<ClaimRecord>, wanted: &ClaimRecord) -> Option<ClaimRecord> {
     let Some(mut claim) = others else {
         return Some(wanted.clone());
@@ -122,7 +124,10 @@ fn joined(others: Option<ClaimRecord>, wanted: &ClaimRecord) -> Option<ClaimReco
 }
 
 impl Store {
-    /// The guards and writes that take `vm` from the claims `before` to the claims `after`.
+    /// Returns the guards and writes that change `vm`'s claims from `before` to `after`.
+    ///
+    /// Each changed key is guarded by the revision read here, so two VMs that race for an address cannot both
+    /// commit.
     pub async fn claim_changes(
         &self,
         vm: VmId,
@@ -169,8 +174,9 @@ impl Store {
         })
     }
 
-    /// Releases the claims of retired ports once a report shows that the node no longer has them. True if the record must be
-    /// read again.
+    /// Releases the claims of retired ports once a report shows that the node has removed those ports.
+    /// Releasing them earlier could give a second VM an address that is still in use. Returns true if the
+    /// caller must read the VM record again.
     pub(super) async fn settle_ports(
         &self,
         vm: &Stored<VmRecord>,
@@ -181,7 +187,7 @@ impl Store {
             Some(running) => seen.phase == Phase::Running && running.error.is_empty(),
             None => seen.phase == Phase::Stopped,
         };
-        // A node that is handing the guest over reports without applying anything.
+        // A node that is migrating the guest away sends reports without applying changes.
         let is_current = seen.generation >= before.generation && before.migration.is_none();
         if before.nics.retired.is_empty() || !applied || !is_current {
             return Ok(false);

@@ -1,4 +1,4 @@
-//! Changes of what is wanted of a VM.
+//! Changes to a VM's desired power state and boot source.
 
 use plasmavmc_core::Desired;
 
@@ -15,27 +15,28 @@ pub struct DesiredState<'a> {
     pub forced: bool,
     pub stop_timeout_s: u32,
     pub paused: bool,
-    /// Resets asked for beside those of before.
+    /// Number of resets to add to those already requested.
     pub resets: u64,
-    /// It is about the VM's power: a guest that has switched itself off is started again if it should run.
+    /// Whether this is a power request. If so, a guest that has powered itself off is started again when it
+    /// should be running.
     pub power: bool,
-    /// It is started anew from this.
+    /// If set, the VM is restarted from this boot source.
     pub boot: Option<BootFrom<'a>>,
-    /// For a deletion: the trash item that gets the VM.
+    /// For a deletion: the trash item that the VM is moved into.
     pub trash_item: Option<uuid::Uuid>,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub enum BootFrom<'a> {
-    /// What it has booted from: a reboot.
+    /// The current boot source, as in a plain reboot.
     Same,
     OwnDisk,
     Rescue(&'a Stored<ImageRecord>),
 }
 
 impl Store {
-    /// Writes what is wanted of a VM and its assignment in one transaction, if the VM is as it was read. False when
-    /// it is not: read again.
+    /// Writes a VM's record and its assignment in one transaction. Returns false if the VM changed since it
+    /// was read; the caller must then read it again.
     pub async fn change_desired(
         &self,
         vm: &Stored<VmRecord>,
@@ -52,7 +53,7 @@ impl Store {
 }
 
 impl DesiredState<'_> {
-    /// As it is wanted now; to be changed.
+    /// Returns the VM's current desired state, as the base for a change.
     pub const fn now(vm: &VmRecord) -> Self {
         Self {
             desired: vm.desired,
@@ -66,7 +67,7 @@ impl DesiredState<'_> {
         }
     }
 
-    /// Another state of its power, in which it is not paused.
+    /// Returns a change to the power state `desired`, which also unpauses the VM.
     pub const fn power(vm: &VmRecord, desired: Desired, forced: bool) -> Self {
         Self {
             desired,
@@ -77,7 +78,7 @@ impl DesiredState<'_> {
         }
     }
 
-    /// The VM as it is wanted then.
+    /// Returns the VM's record with this state applied and its generation incremented.
     pub fn of(self, vm: &VmRecord) -> VmRecord {
         let generation = vm.generation + 1;
         let power_generation = match (self.power, vm.power_generation) {
@@ -108,7 +109,7 @@ impl DesiredState<'_> {
     }
 }
 
-/// A fresh assignment of a VM as it is wanted now.
+/// Returns a new assignment record for the VM's current epoch and generation.
 pub fn assignment_of(vm: &VmRecord) -> AssignRecord {
     AssignRecord {
         version: VERSION,

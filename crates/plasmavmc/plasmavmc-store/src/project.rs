@@ -1,4 +1,4 @@
-//! Everything that a project has in the store: counting it, and purging what an empty project leaves.
+//! Counts a project's resources, and purges the records that an empty deleted project leaves behind.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +13,7 @@ use crate::requests::WriteSet;
 use crate::trash::State;
 use crate::{Store, StoreError, backups, bridge, edge, encode, keys, pairs, retry, snapshot, unchanged};
 
-/// The resources that block a project's deletion. The project's ID follows each of these prefixes.
+/// Key prefixes of the resources that block a project's deletion. The project's ID follows each prefix.
 const RESOURCES: [&str; 7] = [
     keys::VMS,
     keys::VOLUMES,
@@ -23,7 +23,7 @@ const RESOURCES: [&str; 7] = [
     backups::SCHEDULES,
     backups::OTHER_SCHEDULES,
 ];
-/// The same for what an empty project may still have.
+/// Key prefixes of the records that an empty project may still have.
 const REMAINS: [&str; 11] = [
     keys::QUOTAS,
     keys::GROUPS,
@@ -37,9 +37,10 @@ const REMAINS: [&str; 11] = [
     edge::PROJECTS,
     snapshot::PREFIX,
 ];
-/// The same for the claims that every way to create a VM, volume or image writes.
+/// Key prefixes of the name claims. Every creation of a VM, volume or image writes one.
 const NAME_CLAIMS: [&str; 3] = [keys::VM_NAMES, keys::VOLUME_NAMES, keys::PROJECT_IMAGE_NAMES];
 
+/// Returns the project ID that follows one of `prefixes` in `key`.
 fn owner(key: &[u8], prefixes: &[&str]) -> Option<ProjectId> {
     let key = std::str::from_utf8(key).ok()?;
     let rest = prefixes.iter().find_map(|prefix| key.strip_prefix(prefix))?;
@@ -50,7 +51,7 @@ fn owner(key: &[u8], prefixes: &[&str]) -> Option<ProjectId> {
         .filter(|id| *id != bridge::NO_PROJECT)
 }
 
-/// The project in which a transaction creates a VM, volume or image.
+/// Returns the project in which a transaction creates a VM, volume or image, if it does.
 pub(crate) fn creates_in(txn: &Txn) -> Option<ProjectId> {
     txn.written()
         .filter(|(_, is_put)| *is_put)
@@ -58,7 +59,7 @@ pub(crate) fn creates_in(txn: &Txn) -> Option<ProjectId> {
 }
 
 impl Store {
-    /// The projects that have resources.
+    /// Returns the projects that own resources.
     #[hearth_service::boxed]
     pub async fn owners(&self) -> Result<BTreeSet<ProjectId>, StoreError> {
         let found = self
@@ -85,7 +86,7 @@ impl Store {
             .sum())
     }
 
-    /// A project's limits, and its usage of every kind but backups.
+    /// Returns a project's limits and its usage of every resource kind except backups.
     #[hearth_service::boxed]
     pub async fn inventory(&self, project: ProjectId) -> Result<(Limits, BTreeMap<Kind, u64>), ApiError> {
         let mut limits = self.limits(project).await?;
@@ -169,7 +170,8 @@ impl Store {
         Ok((limits, usage))
     }
 
-    /// Deletes the records of an empty deleted project. Those of its trash go when the nodes have removed the data.
+    /// Deletes the records of an empty deleted project. Its trash items are only marked for purging; their
+    /// records are deleted once the nodes have removed the data.
     #[hearth_service::boxed]
     pub async fn purge_project(&self, project: ProjectId) -> Result<(), StoreError> {
         const DOING: &str = "purging a project";
@@ -192,7 +194,8 @@ impl Store {
         .await
     }
 
-    /// Removes a project from the IP pools, bridged networks and backup targets that name it.
+    /// Returns the writes that remove a project from the IP pools, bridged networks and backup targets that
+    /// list it.
     async fn withdrawing_offers(&self, project: ProjectId) -> Result<WriteSet, StoreError> {
         let remove = |projects: &mut Option<BTreeSet<ProjectId>>| {
             projects

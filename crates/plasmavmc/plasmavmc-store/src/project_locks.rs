@@ -9,19 +9,20 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use hearth_types::ProjectId;
 use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore};
 
-/// Turns at once in one server; more would only lose against each other for nodes.
+/// Maximum number of locks held at once across all projects. More concurrent placements would only conflict
+/// on the nodes' records.
 const MAX_TURNS: usize = 8;
-/// Projects remembered before those that nobody waits for are forgotten.
+/// Size of the project map at which unused entries are evicted.
 const MAX_REMEMBERED: usize = 256;
 
-/// The turns of one server.
+/// One lock per project, and a limit on how many of them are held at once.
 #[derive(Debug)]
 pub struct ProjectLocks {
     all: Arc<Semaphore>,
     projects: Mutex<HashMap<ProjectId, Weak<Semaphore>>>,
 }
 
-/// A turn; dropping it ends it.
+/// A held project lock. It is released on drop.
 #[derive(Debug)]
 pub struct ProjectLock {
     _project: OwnedSemaphorePermit,
@@ -38,7 +39,8 @@ impl Default for ProjectLocks {
 }
 
 impl ProjectLocks {
-    /// Waits for a turn. The project's first: who waits for it keeps nobody else waiting.
+    /// Waits for a project's lock. The project's permit is acquired before the global one, so that a caller
+    /// waiting for a busy project does not block other projects.
     pub async fn take(&self, project: ProjectId) -> Result<ProjectLock, AcquireError> {
         let project = self.project(project).acquire_owned().await?;
         Ok(ProjectLock {
@@ -47,7 +49,7 @@ impl ProjectLocks {
         })
     }
 
-    /// A turn, if nobody has or waits for the project's and the server has one to spare.
+    /// Acquires a project's lock if no other caller holds or awaits it and a global permit is available.
     pub fn try_take(&self, project: ProjectId) -> Option<ProjectLock> {
         Some(ProjectLock {
             _project: self.project(project).try_acquire_owned().ok()?,
@@ -81,12 +83,12 @@ mod tests {
         let project = |n| ProjectId::from_uuid(uuid::Uuid::from_u128(n));
         let soon = |n| tokio::time::timeout(Duration::from_millis(50), project_locks.take(project(n)));
         let first = project_locks.take(project(0)).await.unwrap();
-        assert!(soon(0).await.is_err(), "a second turn of one project");
+        assert!(soon(0).await.is_err(), "one project was locked twice");
         let mut others = Vec::new();
         for n in 1..MAX_TURNS as u128 {
             others.push(project_locks.take(project(n)).await.unwrap());
         }
-        assert!(soon(99).await.is_err(), "more turns than there are");
+        assert!(soon(99).await.is_err(), "the global limit was exceeded");
         drop(first);
         assert!(soon(0).await.is_ok());
         for n in 0..3 * MAX_REMEMBERED as u128 {

@@ -1,7 +1,9 @@
-//! Keeps the project name in records, and the DNS records published under it, in step with the owning project's ID.
+//! Keeps the project name stored in records, and the DNS records published under that name, in sync with the
+//! current name of the owning project.
 //!
-//! Older releases let a deleted project and its successor publish under one name. So a DNS record is withdrawn only by the
-//! resource that it points to, and the successor's is then published again.
+//! Older releases let a deleted project and a new project of the same name (its successor) publish the same
+//! DNS name. A DNS record is therefore withdrawn only by the resource that it points to, and the successor's
+//! record is published again.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +22,7 @@ use crate::records::{VmRecord, VolumeRecord};
 use crate::requests::WriteSet;
 use crate::{Store, StoreError, disks, edge, encode, keys, retry, unchanged, update, while_doing};
 
-/// Operations in one transaction.
+/// Maximum number of writes in one transaction.
 const BATCH: usize = 64;
 const DOING: &str = "updating project names";
 
@@ -66,7 +68,7 @@ impl Store {
         };
         let old = &view.record.value;
         let (project, guards) = current_name(authorizer, vm.project_id);
-        // A new generation gives the guest its new DNS view. A migration ends with one anyway.
+        // A new generation gives the guest its new DNS view. A migrating VM gets one when the migration ends.
         let mut new = if old.migration.is_some() || old.project == project {
             old.clone()
         } else {
@@ -146,7 +148,7 @@ impl Store {
                         .iter()
                         .map(|(name, held)| delete_if_equal(&name.key(), published_value(held.address))),
                 );
-                // Last, because it marks the project as done.
+                // The record is written last, because its new name marks the project as synchronized.
                 writes.push(encode(&key, &new)?);
             }
             changes.extend(writes.chunks(BATCH).map(|writes| {
@@ -159,6 +161,7 @@ impl Store {
                 )
             }));
         }
+        // Successors publish their records before stale projects withdraw theirs.
         changes.sort_by_key(|(is_stale, _)| *is_stale);
         for (_, change) in changes {
             if !self.commit(DOING, change).await? {

@@ -1,7 +1,8 @@
-//! Quotas and groups in the store: what a placement has to agree with beside its node.
+//! Project quotas and placement groups: the constraints on a placement other than node capacity.
 //!
-//! Everything that makes or frees a VM writes its project's quota in the same transaction. So a count of the VMs that
-//! was read after the quota, and is written guarded by the quota's revision, is exact.
+//! Every transaction that creates or releases a VM also writes its project's quota. A count of the VMs is
+//! therefore exact if it is taken after reading the quota and is written with a guard on the quota's
+//! revision.
 
 use chainfire_client::{Compare, Op, Txn};
 use hearth_service::error::ApiError;
@@ -14,18 +15,18 @@ use crate::records::{GroupRecord, QuotaRecord, VERSION, VmRecord, VolumeRecord};
 use crate::requests::WriteSet;
 use crate::{Store, StoreError, Stored, decode, encode, keys, pairs, unchanged, while_doing};
 
-/// What a placement is decided on, beside the nodes, at one revision.
+/// The quota and placement groups that a placement decision depends on, read at one revision.
 #[derive(Clone, Debug)]
 pub struct Basis {
     pub quota: Stored<QuotaRecord>,
-    /// The project's own limits, completed by the default quota.
+    /// The project's own limits, with unset ones filled in from the default quota.
     pub limits: Quota,
-    /// The groups asked for; `None`: there is no such group.
+    /// The requested groups. `None` marks a group that does not exist.
     pub groups: Vec<(Name, Option<Stored<GroupRecord>>)>,
 }
 
 impl Store {
-    /// Reads what a placement in a project is decided on.
+    /// Reads a project's quota and the given placement groups in one transaction.
     pub async fn basis<'a>(
         &self,
         project: ProjectId,
@@ -45,9 +46,9 @@ impl Store {
             .await?;
         let quota = outcome.get(0).map(decode).transpose()?.unwrap_or_else(no_quota);
         let record = |index| {
-            let found = outcome.get(index);
-            projects::QuotaRecord::parse(found.map(|kv| &kv.value[..])).map_err(|error| StoreError::Damaged {
-                key: found.map(|kv| kv.key_text().into_owned()).unwrap_or_default(),
+            let entry = outcome.get(index);
+            projects::QuotaRecord::parse(entry.map(|kv| &kv.value[..])).map_err(|error| StoreError::Damaged {
+                key: entry.map(|kv| kv.key_text().into_owned()).unwrap_or_default(),
                 why: error.message,
             })
         };
@@ -63,13 +64,13 @@ impl Store {
         })
     }
 
-    /// The limits that Aegis stores for a project.
+    /// Returns the limits that Aegis stores for a project.
     pub async fn limits(&self, project: ProjectId) -> Result<Limits, ApiError> {
         Limits::read(self.client(), project).await
     }
 
-    /// Hold this from counting a kind that has one key per resource until the new one is written. Each server can then exceed
-    /// the quota by at most one.
+    /// Serializes quota checks for resource kinds that are counted by listing their keys. Hold the lock from
+    /// counting until the new resource is written. Each server can then exceed the quota by at most one.
     pub async fn lock_counts(&self, project: ProjectId) -> Result<ProjectLock, ApiError> {
         self.counting
             .take(project)
@@ -77,14 +78,14 @@ impl Store {
             .map_err(|error| ApiError::internal("checking the quota", error))
     }
 
-    /// A project's quota and what is used of it.
+    /// Returns a project's limits and usage.
     pub async fn quota(&self, project: ProjectId) -> Result<QuotaRecord, StoreError> {
         let quota = self.get::<QuotaRecord>(&keys::quota(project)).await?;
         Ok(quota.unwrap_or_else(no_quota).value)
     }
 
-    /// A project's quota with other limits, not yet written, and the revision that it replaces. What is used is
-    /// counted anew.
+    /// Prepares a quota record with new limits and recounted usage, together with the revision that it
+    /// replaces. Nothing is written.
     pub async fn quota_with(
         &self,
         project: ProjectId,
@@ -101,7 +102,8 @@ impl Store {
         })
     }
 
-    /// Counts what a project uses and writes it where it is not what stands there; true when it was written.
+    /// Recounts a project's usage and corrects the stored value if it differs. Returns true if it was
+    /// written.
     pub(crate) async fn recount_quota(
         &self,
         project: ProjectId,
@@ -127,6 +129,7 @@ impl Store {
         self.write_quota(project, &wanted, write_set).await
     }
 
+    /// Computes a project's usage from its VM and volume records.
     pub(crate) async fn counted(&self, project: ProjectId) -> Result<Usage, StoreError> {
         let vms = self
             .client()
@@ -150,7 +153,7 @@ impl Store {
         Ok(used)
     }
 
-    /// Writes a quota, if it is still at the revision that it was decided on; false when it is not.
+    /// Writes a quota. Returns false if it changed since it was read or a guard of `write_set` fails.
     pub async fn write_quota(
         &self,
         project: ProjectId,
@@ -165,7 +168,7 @@ impl Store {
         Ok(self.txn("writing a quota", txn).await?.succeeded)
     }
 
-    /// A project's groups, by name.
+    /// Returns a project's placement groups, ordered by name.
     pub async fn groups(&self, project: ProjectId) -> Result<Vec<GroupRecord>, StoreError> {
         let read = [Op::list(keys::groups_of(project))];
         let outcome = self.txn("listing groups", Txn::new().then(read)).await?;
@@ -175,7 +178,6 @@ impl Store {
             .collect()
     }
 
-    /// One group.
     pub async fn group(
         &self,
         project: ProjectId,
@@ -184,7 +186,8 @@ impl Store {
         self.get(&keys::group(project, name)).await
     }
 
-    /// Creates a group; false when there is one of that name, or the request was carried out before.
+    /// Creates a placement group. Returns false if the name is in use or the request has already been
+    /// executed.
     pub async fn create_group(
         &self,
         project: ProjectId,
@@ -200,7 +203,7 @@ impl Store {
         Ok(self.txn("creating a group", txn).await?.succeeded)
     }
 
-    /// Deletes a group as it was read; false when it has changed.
+    /// Deletes a placement group. Returns false if it changed since it was read.
     pub async fn delete_group(
         &self,
         project: ProjectId,
@@ -217,6 +220,7 @@ impl Store {
     }
 }
 
+/// Fills in the limits that `own` leaves unset from those stored by Aegis.
 fn effective(own: Quota, limits: &Limits) -> Quota {
     let size = |own: Option<u64>, kind| own.or_else(|| limits.get(kind));
     let count = |own: Option<u32>, kind| own.or_else(|| limits.get(kind)?.try_into().ok());
@@ -230,7 +234,7 @@ fn effective(own: Quota, limits: &Limits) -> Quota {
     }
 }
 
-/// No limits, nothing used.
+/// Returns the quota of a project that has no quota record: no limits and no usage.
 pub(crate) fn no_quota() -> Stored<QuotaRecord> {
     Stored {
         value: QuotaRecord {
@@ -242,7 +246,8 @@ pub(crate) fn no_quota() -> Stored<QuotaRecord> {
     }
 }
 
-/// A quota without limits of which nothing is used is not kept: after the last VM nothing is left.
+/// Returns the operation that stores a quota. A quota with no limits and no usage is deleted instead, so that
+/// no record remains after the last VM.
 pub fn quota_op(project: ProjectId, quota: &QuotaRecord) -> Result<Op, StoreError> {
     let key = keys::quota(project);
     if quota.limits.is_unlimited() && quota.used == Usage::default() {

@@ -1,7 +1,7 @@
-//! Reads of single keys. Under load they queue, and those that wait are sent together as one transaction.
+//! Batches single-key reads. Under load, reads are queued and sent together as one transaction.
 //!
-//! A read joins only a transaction that has not been sent yet, so it stays linearizable. Tasks of their own send the queue: a
-//! caller may be cancelled, or not be polled for a while.
+//! A read only joins a transaction that has not been sent yet, so it stays linearizable. Background tasks
+//! send the batches, because a caller may be cancelled or may not be polled for a while.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,9 +12,9 @@ use tokio::sync::{Semaphore, oneshot};
 
 use crate::vm::READ_BATCH;
 
-/// Reads in flight beyond which further ones queue.
+/// Maximum number of unbatched reads in flight. Further reads are queued.
 const MAX_SINGLE: usize = 2;
-/// Transactions in flight.
+/// Maximum number of tasks that send batches. Each has one transaction in flight.
 const MAX_SENDERS: usize = 2;
 
 type Outcome = Result<Option<KeyValue>, Error>;
@@ -90,7 +90,8 @@ impl Reads {
                         let _cancelled = outcome.send(Ok(found.get(index).cloned()));
                     }
                 }
-                // The queue fails too; otherwise a read would wait for the deadlines of all batches before it.
+                // Fail the queued reads too. Otherwise a read would wait for the deadlines of all batches
+                // ahead of it.
                 Err(error) => {
                     for (_, outcome) in batch.into_iter().chain(self.queue().reads.drain(..)) {
                         let _cancelled = outcome.send(Err(error.clone()));

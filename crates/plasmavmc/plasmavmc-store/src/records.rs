@@ -1,4 +1,5 @@
-//! What stands in the store, as JSON. Each record carries its version; a reader refuses a newer one than it knows.
+//! The JSON records that PlasmaVMC stores in Chainfire. Each has a format version, and a reader rejects
+//! versions newer than it supports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -38,10 +39,10 @@ pub(crate) fn newest_version<T, S: serde::Serializer>(_: &T, serializer: S) -> R
     serializer.serialize_u32(NEWEST_VERSION)
 }
 
-/// A value that is stored under a key of its own. Its first field is `version`.
+/// A value that is stored under its own key. Its first field is `version`.
 pub trait Record: Serialize + DeserializeOwned {}
 
-/// The image a VM was made from, as it was then.
+/// A reference to an image, with a copy of the image's metadata at the time of use.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageUse {
     pub id: ImageId,
@@ -74,7 +75,7 @@ impl From<&ImageRecord> for ImageUse {
     }
 }
 
-/// Where a VM is.
+/// A VM's placement: its node, its epoch there, and the address of NIC 0.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Placed {
     pub node: Name,
@@ -83,7 +84,7 @@ pub struct Placed {
     pub address: Ipv4Addr,
 }
 
-/// What is wanted of a VM. Written by the API only.
+/// The desired state and placement of a VM. Only the API server writes it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VmRecord {
     #[serde(
@@ -96,7 +97,7 @@ pub struct VmRecord {
     pub project_id: ProjectId,
     pub project: Name,
     pub name: Name,
-    /// `None`: the root disk began empty.
+    /// `None`: the root disk was created empty.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<ImageUse>,
     pub resources: Resources,
@@ -112,66 +113,67 @@ pub struct VmRecord {
     /// After this many seconds a graceful stop is forced.
     pub stop_timeout_s: u32,
     pub generation: u64,
-    /// While it runs, its CPUs stand still.
+    /// The guest's vCPUs are paused while the VM is running.
     #[serde(default)]
     pub paused: bool,
-    /// Resets asked for since it was made.
+    /// Number of resets requested since the VM was created.
     #[serde(default)]
     pub resets: u64,
-    /// Generation of the last change of power; 0: the same as `generation`.
+    /// Generation of the last power request. 0 means the same as `generation`.
     #[serde(default)]
     pub power_generation: u64,
     pub placed: Placed,
     pub created_at_ms: i64,
-    /// The idempotency key that an older server has created it with, freed together with it.
+    /// The idempotency key with which an older server created the VM. It is released together with the VM.
     pub idempotency_key: Option<String>,
-    /// What was asked of it last.
+    /// The VM's latest operation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub operation: Option<OperationRef>,
-    /// What it asks of its node.
     #[serde(default)]
     pub wishes: Wishes,
-    /// Groups that it is a member of.
+    /// The placement groups that the VM belongs to.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub groups: BTreeSet<Name>,
-    /// The project's network that it is in; none: the one that all projects share.
+    /// The network of NIC 0. `None`: the network shared by all projects.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<VmNetwork>,
-    /// Security groups that it is in; none: the project's default group. Its address's claim has the same.
+    /// The security groups of NIC 0. Empty: the project's default group. The address's claim holds a copy.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub security_groups: BTreeSet<Name>,
     /// The options of NIC 0, and the other NICs; see [`Self::ports`].
     #[serde(default, skip_serializing_if = "Nics::is_default")]
     pub nics: Nics,
-    /// Restarted on another node, its disk made anew, when its node is lost.
+    /// If the VM's node fails, the VM is restarted on another node with a recreated root disk.
     #[serde(default, skip_serializing_if = "is_false")]
     pub ha: bool,
     #[serde(default)]
     pub restart: RestartPolicy,
-    /// It boots from this in the place of its own disk.
+    /// If set, the VM boots from this image instead of its root disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rescue: Option<ImageUse>,
-    /// What its CD-ROM drives hold, by their numbers from 1. The drives themselves are in its settings.
+    /// The images in the CD-ROM drives, by drive number starting at 1. The drives themselves are defined in
+    /// `settings`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub cdroms: BTreeMap<u8, ImageUse>,
-    /// Generation in which `rescue` has last changed; 0: never.
+    /// Generation in which the VM was last asked to boot again, for example to enter or leave `rescue`. 0
+    /// means never.
     #[serde(default)]
     pub boot_generation: u64,
-    /// Volumes that it has, in the order in which it got them; they change with the volumes' own records, in the same
-    /// transactions.
+    /// The attached volumes, in order of attachment. They are updated in the same transactions as the
+    /// volumes' own records.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<VmVolume>,
-    /// It is on its way to another node.
+    /// Set while the VM is migrating to another node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub migration: Option<MigrationRecord>,
-    /// Epoch of the last migration that was given up; 0: none.
+    /// Epoch of the last aborted migration, or 0 if there was none.
     #[serde(default)]
     pub spent_epoch: u64,
     #[serde(default, skip_serializing_if = "Snapshots::is_empty")]
     pub snapshots: Snapshots,
     #[serde(default, skip_serializing_if = "DiskState::is_default")]
     pub disks: DiskState,
-    /// Its disks are being replaced.
+    /// Set while the VM's disks are being replaced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hold: Option<crate::activity::Hold>,
     #[serde(default, skip_serializing_if = "VmSettings::is_default")]
@@ -180,39 +182,40 @@ pub struct VmRecord {
     pub updates: UpdateState,
     #[serde(default, skip_serializing_if = "Inherited::is_empty")]
     pub inherited: Inherited,
-    /// Its passthrough devices.
+    /// The VM's passthrough devices.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub device_claims: Vec<crate::devices::DeviceClaim>,
-    /// The machine type that it last ran with. Written when that is first reported.
+    /// The machine type that the guest last ran with. It is written when a node first reports it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pinned_machine_type: Option<String>,
 }
 
-/// A migration under way.
+/// A migration in progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MigrationRecord {
     pub to: Name,
-    /// Identifier of its operation.
+    /// The ID of the migration's operation.
     pub operation: Uuid,
     pub way: Migration,
     /// The VM is stopped, and its files are copied.
     #[serde(default, skip_serializing_if = "is_false")]
     pub offline: bool,
-    /// The copies that the target gets of its local volumes.
+    /// The copies of the VM's local volumes that are created on the target node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<crate::storage::VolumeCopy>,
-    /// About when the source last reported progress.
+    /// Approximate time of the source node's last progress report.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub progress_at_ms: Option<i64>,
 }
 
 impl VmRecord {
-    /// The number of the project's network that it is in.
+    /// Returns the number of NIC 0's network, or `None` for the shared network.
     pub fn network_number(&self) -> Option<u16> {
         self.network.as_ref().map(|network| network.number)
     }
 
-    /// Where a node stands in the VM's migration, if it has anything to do with the VM.
+    /// Returns `Source` if the VM is placed on `node`, `Target` if it is migrating to `node`, and otherwise
+    /// `None`.
     pub(crate) fn side_of(&self, node: &Name) -> Option<Side> {
         if self.placed.node == *node {
             return Some(Side::Source);
@@ -221,18 +224,17 @@ impl VmRecord {
         target.then_some(Side::Target)
     }
 
-    /// The epoch of its next change of place.
+    /// Returns the epoch to use for the VM's next placement.
     pub fn next_epoch(&self) -> u64 {
         next_epoch(self.placed.epoch, self.spent_epoch)
     }
 
-    /// The volume that it boots from.
     pub fn boot_volume(&self) -> Option<&VmVolume> {
         self.volumes.iter().find(|volume| volume.boot)
     }
 }
 
-/// A volume of a VM: what its node has to know of it.
+/// A volume attached to a VM, with the data that the VM's node needs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VmVolume {
     pub id: VolumeId,
@@ -242,35 +244,35 @@ pub struct VmVolume {
     pub serial: Option<String>,
     /// The volume's epoch.
     pub epoch: u64,
-    /// The VM's generation in which it was last attached or was to be detached.
+    /// The VM's generation in which the volume's attachment or detachment was last requested.
     pub since: u64,
     pub class: StorageClass,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pool: Option<String>,
     pub size_bytes: u64,
-    /// What it is made from, while its file is not there.
+    /// The image to create the volume from. Set only until the volume's file exists.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<ImageUse>,
-    /// The volume that it is a copy of, while its file is not there.
+    /// The volume to copy. Set only until the volume's file exists.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<VolumeUse>,
-    /// It has been created: a node that does not find it must not create it again.
+    /// The volume has been created. A node that cannot find it must not create it again.
     #[serde(default, skip_serializing_if = "is_false")]
     pub exists: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<Box<plasmavmc_core::TrashSource>>,
-    /// It is to be detached.
+    /// The volume is being detached.
     #[serde(default, skip_serializing_if = "is_false")]
     pub leaving: bool,
-    /// The VM boots from it.
+    /// The VM boots from this volume.
     #[serde(default, skip_serializing_if = "is_false")]
     pub boot: bool,
-    /// It is the VM's own disk and goes with it.
+    /// The volume is the VM's root disk and is deleted with the VM.
     #[serde(default, skip_serializing_if = "is_false")]
     pub own: bool,
 }
 
-/// A volume.
+/// The stored record of a volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeRecord {
     #[serde(
@@ -284,19 +286,19 @@ pub struct VolumeRecord {
     pub project: Name,
     pub name: Name,
     pub volume: Volume,
-    /// What it was made from.
+    /// The image that the volume was created from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<ImageUse>,
-    /// The volume that it was copied from.
+    /// The volume that this one was copied from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<VolumeUse>,
     pub created_at_ms: i64,
-    /// What was asked of it last.
+    /// The volume's latest operation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub operation: Option<OperationRef>,
 }
 
-/// A volume that another one is a copy of, as it was then.
+/// A reference to the source of a volume copy, with the source's metadata at the time of the copy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeUse {
     pub id: VolumeId,
@@ -307,7 +309,7 @@ pub struct VolumeUse {
 }
 
 impl VolumeRecord {
-    /// As its VM's record has it.
+    /// Returns the entry for this volume in a VM's record.
     pub fn of_vm(&self, since: u64, leaving: bool) -> VmVolume {
         VmVolume {
             id: self.id,
@@ -331,7 +333,7 @@ impl VolumeRecord {
 
 impl Record for VolumeRecord {}
 
-/// That a node has to do something about a volume.
+/// Marks that a node has pending work on a volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeWorkRecord {
     pub version: u32,
@@ -347,7 +349,7 @@ const fn is_false(value: &bool) -> bool {
     !*value
 }
 
-/// What a VM asks of its node, beside room.
+/// A VM's requirements on its node, other than capacity.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Wishes {
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
@@ -358,13 +360,14 @@ pub struct Wishes {
     pub architecture: Option<String>,
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub features: BTreeSet<String>,
+    /// The VM must fit into a single NUMA node.
     #[serde(default)]
     pub one_cell: bool,
 }
 
 impl Record for VmRecord {}
 
-/// The last report accepted about a VM.
+/// The last accepted status report for a VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ObservedRecord {
     pub version: u32,
@@ -381,16 +384,16 @@ pub struct ObservedRecord {
     pub pid: u32,
     pub started_at_ms: i64,
     pub accelerator: String,
-    /// It runs, and its CPUs stand still.
+    /// The guest is running with its vCPUs paused.
     #[serde(default)]
     pub paused: bool,
-    /// Resets done.
+    /// Number of resets performed.
     #[serde(default)]
     pub resets: u64,
-    /// How long the guest has stood still here after it had come from another node.
+    /// How long the guest was paused on this node after migrating here.
     #[serde(default)]
     pub stood_ms: u64,
-    /// What the counters of its last process have shown.
+    /// The usage counters of the VM's latest hypervisor process.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub meter: Option<Reading>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -398,7 +401,7 @@ pub struct ObservedRecord {
     /// `None` from an older agent, or before the disks were inspected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disks: Option<DisksSeen>,
-    /// When it was accepted, by this server's clock: for people and for noticing what is stuck.
+    /// When the report was accepted, by the server's clock. Used for display and to detect stuck VMs.
     pub accepted_at_ms: i64,
     /// The CPU model, machine type and QEMU of the running guest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -407,33 +410,33 @@ pub struct ObservedRecord {
 
 impl Record for ObservedRecord {}
 
-/// A VM's assignment to a node: enough for the node's session to find the rest.
+/// A VM's assignment to a node. It holds enough for the node's session to look up the VM's record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AssignRecord {
     pub version: u32,
     pub project_id: ProjectId,
     pub epoch: u64,
     pub generation: u64,
-    /// How often it was written unchanged, to have it sent once more.
+    /// How often the reconciler has rewritten the assignment to make the session send it again.
     #[serde(default)]
     pub nudges: u64,
-    /// When that was last.
+    /// When the assignment was last rewritten for that purpose.
     #[serde(default)]
     pub nudged_at_ms: i64,
 }
 
 impl Record for AssignRecord {}
 
-/// An incarnation that was taken away from a node: its agent is to remove it when it is back.
+/// A VM instance that was evicted from a node. The node's agent must remove it when it reconnects.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EvictedRecord {
     pub version: u32,
     pub epoch: u64,
     pub hypervisor: Hypervisor,
-    /// A migration has left the disks on another node.
+    /// The VM was migrated, so its disks are now on another node.
     #[serde(default, skip_serializing_if = "is_false")]
     pub migrated: bool,
-    /// The VM was restarted without its directory, which goes into this trash item.
+    /// The VM was restarted elsewhere without its directory, which must be moved into this trash item.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trash_item: Option<Uuid>,
 }
@@ -451,23 +454,23 @@ pub struct ClaimRecord {
     pub version: u32,
     pub project_id: ProjectId,
     pub vm: VmId,
-    /// Of an idempotency key: the SHA-256 of the request.
+    /// For an idempotency key: the SHA-256 of the request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request_sha256: Option<String>,
-    /// Of an address: the security groups that its VM is in; none: the project's default group.
+    /// For an address: the security groups of its NIC. Empty: the project's default group.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub security_groups: BTreeSet<Name>,
-    /// Of a virtual IP: the VMs that may use it, with their security groups. `vm` is the first of them.
+    /// For a virtual IP: the VMs that may use it, with their security groups. `vm` is the first of them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub holders: BTreeMap<VmId, BTreeSet<Name>>,
-    /// Of the IPv4 address of a dual-stack NIC: its IPv6 address.
+    /// For the IPv4 address of a dual-stack NIC: the NIC's IPv6 address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ipv6: Option<std::net::Ipv6Addr>,
 }
 
 impl Record for ClaimRecord {}
 
-/// What a node is. Written from what its agent says.
+/// A node's properties as reported by its agent, and the settings made by administrators.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRecord {
     pub version: u32,
@@ -478,20 +481,20 @@ pub struct NodeRecord {
     pub labels: Labels,
     pub agent_version: String,
     pub boot_id: String,
-    /// What its agent can do beyond the first protocol.
+    /// The features that the agent supports beyond the first protocol version.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub features: BTreeSet<String>,
-    /// Set by people.
+    /// Whether new VMs may be placed on the node. Set by administrators.
     pub schedulable: bool,
-    /// Its VMs are to go elsewhere. Set by people.
+    /// Whether the node's VMs are being moved to other nodes. Set by administrators.
     #[serde(default, skip_serializing_if = "is_false")]
     pub draining: bool,
-    /// Labels set by people, over those that the agent says.
+    /// Labels set by administrators. They override those reported by the agent.
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     pub own_labels: Labels,
     #[serde(default)]
     pub architecture: String,
-    /// None: an agent of before there were several; it runs QEMU.
+    /// Empty for an agent that predates support for several hypervisors. Such an agent runs QEMU.
     #[serde(default)]
     pub hypervisors: BTreeSet<Hypervisor>,
     #[serde(default)]
@@ -499,26 +502,26 @@ pub struct NodeRecord {
     /// SHA-256 of the images in the node's cache.
     #[serde(default)]
     pub images: BTreeSet<String>,
-    /// Where it can keep volumes.
+    /// The storage classes that the node supports.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub storage_classes: BTreeSet<StorageClass>,
-    /// The sizes of its named storage pools.
+    /// The sizes of the node's named storage pools.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub pools: BTreeMap<String, u64>,
-    /// Its QEMU and CPU.
+    /// The node's QEMU and CPU capabilities.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<plasmavmc_core::platform::Host>,
-    /// Its tunnels and bridged networks.
+    /// The state of the node's tunnels and bridged networks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<crate::overlay::NodeNetwork>,
 }
 
 impl NodeRecord {
-    /// All labels: those set by people win.
+    /// Returns the agent's labels merged with the administrators' labels, which take precedence.
     pub fn all_labels(&self) -> Labels {
         let mut all: BTreeMap<String, String> = self.labels.clone().into();
         all.extend(BTreeMap::from(self.own_labels.clone()));
-        // Both together may be more than one resource may have: then people's count.
+        // If the merged set exceeds the label limit, use only the administrators' labels.
         Labels::try_from(all).unwrap_or_else(|_| self.own_labels.clone())
     }
 }
@@ -534,7 +537,8 @@ pub struct AllocRecord {
 
 impl Record for AllocRecord {}
 
-/// What a project may take, and what its VMs take. Written by everything that makes or frees a VM of the project.
+/// A project's limits and usage. Every transaction that creates or releases one of the project's VMs writes
+/// it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QuotaRecord {
     pub version: u32,
@@ -544,7 +548,7 @@ pub struct QuotaRecord {
 
 impl Record for QuotaRecord {}
 
-/// A group of VMs that are placed with regard to each other.
+/// A placement group: VMs that are placed together or apart.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupRecord {
     pub version: u32,
@@ -557,7 +561,7 @@ pub struct GroupRecord {
 }
 
 impl GroupRecord {
-    /// As the scheduler sees it.
+    /// Returns the scheduler's view of the group.
     pub fn seen(&self) -> Group {
         let mut members: BTreeMap<String, u32> = BTreeMap::new();
         for node in self.members.values() {
@@ -578,15 +582,15 @@ impl Record for GroupRecord {}
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VmNetwork {
     pub name: Name,
-    /// Its number in the cluster.
+    /// The network's cluster-wide number.
     pub number: u16,
     pub subnet: Network,
-    /// A copy of the network's.
+    /// A copy of the network's options.
     #[serde(default, skip_serializing_if = "NetworkOptions::is_default")]
     pub options: NetworkOptions,
 }
 
-/// What a private network has besides its subnet.
+/// A network's settings other than its subnet.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NetworkOptions {
@@ -620,10 +624,10 @@ pub struct NetworksRecord {
     pub networks: BTreeMap<Name, NetworkRecord>,
 }
 
-/// One of them.
+/// One private network of a project.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkRecord {
-    /// Its number in the cluster.
+    /// The network's cluster-wide number.
     pub number: u16,
     pub subnet: Network,
     pub created_at_ms: i64,
@@ -632,7 +636,7 @@ pub struct NetworkRecord {
 }
 
 impl NetworkRecord {
-    /// The network as a VM's record has it.
+    /// Returns the copy of this network that is stored in a VM's record.
     pub fn of_vm(&self, name: &Name) -> VmNetwork {
         VmNetwork {
             name: name.clone(),
@@ -645,7 +649,7 @@ impl NetworkRecord {
 
 impl Record for NetworksRecord {}
 
-/// That a network's number is taken.
+/// A project's claim on a network number.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NumberRecord {
     pub version: u32,
@@ -670,7 +674,7 @@ pub struct SecurityGroupRecord {
 
 impl Record for SecurityGroupRecord {}
 
-/// An image.
+/// The stored record of an image.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageRecord {
     #[serde(
@@ -686,13 +690,15 @@ pub struct ImageRecord {
     pub size_bytes: u64,
     pub virtual_size_bytes: u64,
     pub created_at_ms: i64,
-    /// Deletion has begun: no VM may be made from it any more.
+    /// Deletion has begun, so no new VM may be created from the image.
     #[serde(default)]
     pub deleting: bool,
-    /// The only project that may use it; `None` for a public image. It also decides the record's key.
+    /// The only project that may use the image, or `None` for a public image. This also determines the
+    /// record's key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub project: Option<ProjectId>,
-    /// The name as written, if it has dots. `name` has hyphens for them, so that older servers can read the record.
+    /// The original name, if it contains dots. In `name` they are replaced by hyphens, so that older servers
+    /// can read the record.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dotted_name: Option<ImageName>,
     /// The upload, if it was unpacked or converted.
@@ -706,10 +712,10 @@ pub struct ImageRecord {
     pub defaults: ImageDefaults,
 }
 
-/// The upload that an image was made from.
+/// The upload that an image was created from.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageSourceRecord {
-    /// Outermost first.
+    /// The upload's nested formats, outermost first.
     pub formats: Vec<String>,
     pub sha256: String,
 }

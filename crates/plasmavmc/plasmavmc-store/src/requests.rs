@@ -1,6 +1,8 @@
-//! Requests that were carried out under an idempotency key: what was asked and what was answered.
+//! Idempotency records, which hold the request digest and the response for each idempotency key, and the
+//! trimming of old records.
 //!
-//! A record is written in the transaction of the change itself, never altered, and trimmed by the reconciler.
+//! An idempotency record is written in the same transaction as the change that it describes. It is never
+//! modified, and the reconciler eventually deletes it.
 
 use std::collections::BTreeMap;
 
@@ -11,12 +13,12 @@ use serde::{Deserialize, Serialize};
 use crate::records::Record;
 use crate::{Store, StoreError, Stored, decode, while_doing};
 
-/// Records read at once.
+/// Number of records read per range request.
 const PAGE: i64 = 500;
 /// Records deleted in one transaction (etcd allows 128 operations).
 const BATCH: usize = 100;
 
-/// A request that was carried out.
+/// A request that was executed under an idempotency key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequestRecord {
     pub version: u32,
@@ -24,15 +26,15 @@ pub struct RequestRecord {
     pub call: String,
     /// SHA-256 of call, target and body.
     pub sha256: String,
-    /// The body of the answer.
+    /// The response body.
     pub answer: serde_json::Value,
-    /// When, by the clock of the server that did it.
+    /// When the request was executed, by the clock of the server that executed it.
     pub at_ms: i64,
 }
 
 impl Record for RequestRecord {}
 
-/// What goes into a change's transaction beside the change.
+/// Guards and writes to include in a transaction.
 #[derive(Clone, Debug, Default)]
 pub struct WriteSet {
     pub guards: Vec<Compare>,
@@ -40,7 +42,7 @@ pub struct WriteSet {
 }
 
 impl WriteSet {
-    /// Both together.
+    /// Appends the guards and writes of `other`.
     pub fn and(mut self, other: Self) -> Self {
         self.guards.extend(other.guards);
         self.writes.extend(other.writes);
@@ -48,18 +50,18 @@ impl WriteSet {
     }
 }
 
-/// How long and how many records of a kind are kept.
+/// Retention policy for one kind of record.
 #[derive(Clone, Copy, Debug)]
 pub struct Retention {
-    /// Older ones go.
+    /// Records of at least this age are deleted.
     pub for_ms: i64,
-    /// Of more than so many the oldest go.
+    /// Above this number of records, the oldest are deleted early.
     pub at_most: usize,
-    /// But none that is younger than this.
+    /// Records younger than this are never deleted early.
     pub at_least_ms: i64,
 }
 
-/// When each record of a kind has ended; `None` for an open one.
+/// An incrementally updated cache of the end times of one kind of record. An open record has `None`.
 #[derive(Debug, Default)]
 pub struct EndTimes {
     pub(crate) by_key: BTreeMap<Vec<u8>, Option<i64>>,
@@ -67,12 +69,12 @@ pub struct EndTimes {
 }
 
 impl Store {
-    /// The request that a key was used for.
+    /// Returns the idempotency record stored at `key`.
     pub async fn request(&self, key: &str) -> Result<Option<Stored<RequestRecord>>, StoreError> {
         self.get(key).await
     }
 
-    /// Writes an answer without any other change. False when its guards do not hold.
+    /// Stores the response to a request that changed nothing else. Returns false if a guard fails.
     pub async fn keep_answer(&self, write_set: WriteSet) -> Result<bool, StoreError> {
         let txn = Txn::new().when(write_set.guards).then(write_set.writes);
         Ok(self.txn("keeping an answer", txn).await?.succeeded)
@@ -115,7 +117,8 @@ impl Store {
         }
     }
 
-    /// Deletes the records that have been kept long enough, and returns their number.
+    /// Deletes the records whose retention has expired and returns their number. Stops if the `leader` guard
+    /// fails.
     pub async fn trim(
         &self,
         times: &mut EndTimes,
@@ -144,8 +147,9 @@ impl Store {
     }
 }
 
-/// Which of the records that have ended may go: those that are too old, and while there are too many, the oldest of the project
-/// that has the most. So one project's flood does not displace the others' records.
+/// Returns the keys of the ended records to delete: those past the maximum age and, while too many remain,
+/// the oldest of the project that has the most. This keeps a busy project from displacing other projects'
+/// records.
 fn due(mut ended: Vec<(i64, Vec<u8>)>, keep: Retention, now_ms: i64) -> Vec<Vec<u8>> {
     ended.sort_unstable();
     let (old, kept) = ended.split_at(ended.partition_point(|(at, _)| now_ms - at >= keep.for_ms));

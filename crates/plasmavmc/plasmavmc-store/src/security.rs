@@ -1,8 +1,9 @@
-//! Security groups in the store.
+//! Storage of security groups.
 //!
-//! A VM's groups stand in its record and in the claim of its address, which is all that the picture of who may speak with
-//! whom is made of (`plasmavmc_hub::firewall`). Whatever puts a VM into a group writes its project's quota in the same transaction,
-//! so a group that no VM was in at a quota's revision is empty while that revision stands.
+//! A VM's groups are stored in its record and in the claim of its address. `plasmavmc_hub::firewall` derives
+//! group membership from the claims. Every transaction that adds a VM to a group also writes the project's
+//! quota. A group that had no members at some revision of the quota therefore stays empty while that revision
+//! is current.
 
 use std::collections::BTreeSet;
 
@@ -15,10 +16,10 @@ use crate::records::{ClaimRecord, QuotaRecord, SecurityGroupRecord, VERSION, VmR
 use crate::requests::WriteSet;
 use crate::{Store, StoreError, Stored, decode, encode, keys, pairs, power, unchanged, while_doing};
 
-/// What an agent says that it can do, if it keeps to security groups.
+/// Feature reported by an agent that enforces security groups.
 pub const SECURITY_GROUPS: &str = "security_groups";
 
-/// The default group of a project, as it is until somebody changes it.
+/// Returns a project's default group with its initial rules. The group has no record until they are changed.
 pub fn untouched_default() -> Option<SecurityGroupRecord> {
     let name: Name = DEFAULT_GROUP.parse().ok()?;
     Some(SecurityGroupRecord {
@@ -29,19 +30,19 @@ pub fn untouched_default() -> Option<SecurityGroupRecord> {
     })
 }
 
-/// The claim of the address of a VM's NIC 0.
+/// Returns the claim for the address of a VM's NIC 0.
 pub fn address_claim(vm: &VmRecord) -> ClaimRecord {
     crate::port_claims::address_claim(vm.project_id, vm.id, &vm.primary_port())
 }
 
-/// Writes that claim, unless NIC 0 has no address yet.
+/// Returns the operation that writes [`address_claim`], or `None` if NIC 0 has no address yet.
 pub fn claim_address(vm: &VmRecord) -> Result<Option<Op>, StoreError> {
     let address = Some(vm.placed.address).filter(|address| !address.is_unspecified());
     let key = address.map(|address| keys::address(vm.network_number(), address));
     key.map(|key| encode(&key, &address_claim(vm))).transpose()
 }
 
-/// The guards that groups are there. The default group always is.
+/// Returns guards that require `groups` to exist. The default group always exists and needs none.
 pub fn present(project: ProjectId, groups: &BTreeSet<Name>) -> impl Iterator<Item = Compare> {
     groups
         .iter()
@@ -50,7 +51,7 @@ pub fn present(project: ProjectId, groups: &BTreeSet<Name>) -> impl Iterator<Ite
 }
 
 impl Store {
-    /// A project's security groups, by name; the default one is among them.
+    /// Returns a project's security groups, including the default group, ordered by name.
     pub async fn security_groups(&self, project: ProjectId) -> Result<Vec<SecurityGroupRecord>, StoreError> {
         let read = [Op::list(keys::security_groups_of(project))];
         let outcome = self.txn("listing security groups", Txn::new().then(read)).await?;
@@ -65,7 +66,7 @@ impl Store {
         Ok(groups)
     }
 
-    /// One security group; the default one is always there.
+    /// Returns a security group. The default group always exists; without a record, its revision is 0.
     pub async fn security_group(
         &self,
         project: ProjectId,
@@ -78,7 +79,8 @@ impl Store {
         Ok(untouched_default().map(|value| Stored { value, revision: 0 }))
     }
 
-    /// Writes a security group, if it is as it was read; false when it is not.
+    /// Writes a security group. Returns false if it changed since it was read or a guard of `write_set`
+    /// fails.
     pub async fn write_security_group(
         &self,
         project: ProjectId,
@@ -94,7 +96,8 @@ impl Store {
         Ok(self.txn("writing a security group", txn).await?.succeeded)
     }
 
-    /// A project's quota's revision, and its VMs at least as new.
+    /// Returns the revision of a project's quota and the project's VMs. The VMs are read second, so a guard
+    /// on that revision fails if the list misses a newly created VM.
     pub async fn vms_of(&self, project: ProjectId) -> Result<(i64, Vec<VmRecord>), StoreError> {
         let quota = self.get::<QuotaRecord>(&keys::quota(project)).await?;
         let vms = self
@@ -107,7 +110,8 @@ impl Store {
         Ok((quota.map_or(0, |quota| quota.revision), vms))
     }
 
-    /// Deletes a security group that no VM was in at a revision of the quota; false when something has changed.
+    /// Deletes a security group that had no members at `quota_revision`. Returns false if the group or the
+    /// quota has changed since.
     pub async fn delete_security_group(
         &self,
         project: ProjectId,
@@ -127,7 +131,10 @@ impl Store {
         Ok(self.txn("deleting a security group", txn).await?.succeeded)
     }
 
-    /// Puts a VM into the security groups of `after`, if it is as it was read and the groups are there; false when not.
+    /// Moves a VM into the security groups of `after`. Returns false if the VM or the quota changed
+    /// concurrently, or a group no longer exists.
+    ///
+    /// The quota is rewritten so that a concurrent [`Self::delete_security_group`] fails its guard.
     pub async fn regroup_vm(
         &self,
         before: &Stored<VmRecord>,

@@ -1,7 +1,8 @@
-//! Planned shutdowns of nodes. HA does not reimage the VMs of a node that has such a mark.
+//! Marks for planned node shutdowns. HA does not reimage the VMs of a marked node.
 //!
-//! When a whole cluster is shut down, its last nodes find no quorum to announce that. So a node that stops also marks the others,
-//! and each of those loses its mark by staying connected.
+//! When a whole cluster is shut down, the last nodes have no quorum with which to announce their shutdown. A
+//! stopping node therefore also marks all other live nodes as bystanders. A bystander's mark is removed if
+//! the node stays connected.
 
 use std::collections::BTreeMap;
 
@@ -14,21 +15,20 @@ use crate::requests::WriteSet;
 use crate::{Store, StoreError, encode, retry, unchanged};
 
 const KEY: &str = "/plasmavmc/v1/cluster/shutdowns";
-/// A cluster that still has a quorum this long after a node has stopped can record further shutdowns.
+/// How long a connected bystander stays marked. A cluster that still has a quorum this long after a node
+/// stopped can record further shutdowns.
 const BYSTANDER_MS: i64 = 30_000;
-/// A node that reports before this has not rebooted meanwhile. Agents report every 10 s.
+/// A bystander that reports within this time of being marked cannot have rebooted in between. Agents report
+/// every 10 s.
 const STAYED_UP_MS: i64 = BYSTANDER_MS + 12_000;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum Mark {
-    /// By this run of the node's agent.
-    Announced {
-        incarnation: String,
-    },
-    Bystander {
-        at_ms: i64,
-    },
+    /// This incarnation of the node's agent announced the shutdown.
+    Announced { incarnation: String },
+    /// Another node announced its shutdown at `at_ms`, and this node may follow.
+    Bystander { at_ms: i64 },
 }
 
 type Marks = BTreeMap<Name, Mark>;
@@ -49,6 +49,7 @@ impl Store {
             .is_some_and(|stored| stored.value.nodes.contains_key(node)))
     }
 
+    /// Marks `node` as shutting down. If `whole_node` is set, the other live nodes are marked as bystanders.
     pub async fn announce_shutdown(
         &self,
         node: &Name,
@@ -88,7 +89,8 @@ impl Store {
                 && let Some(Mark::Bystander { at_ms }) = marks.remove(node)
                 && (BYSTANDER_MS..STAYED_UP_MS).contains(&(now_ms - at_ms))
             {
-                // The cluster has stayed up, so a node that fell silent meanwhile has failed.
+                // The cluster has stayed up, so a bystander that stopped reporting in the meantime has
+                // failed.
                 marks.retain(|_, mark| *mark != Mark::Bystander { at_ms });
             }
         })

@@ -1,4 +1,5 @@
-//! Snapshots in the store: a short entry in the VM's record, which its node is told, and a record with the settings.
+//! Storage of VM snapshots. Each has a short entry in the VM's record, which is sent to the VM's node, and a
+//! separate record with the VM's configuration.
 //!
 //! ```text
 //!   Creating ──taken──> Ready <──found / not found──> Lost
@@ -24,19 +25,20 @@ use crate::records::{AssignRecord, Record, VmRecord, base_version, newest_versio
 use crate::requests::WriteSet;
 use crate::{Store, StoreError, encode, keys, retry, unchanged};
 
-/// Marks a VM whose disks may have layers, in its `wishes.features`. Every agent reports this feature.
+/// Feature in a VM's `wishes.features` that marks its disks as possibly layered. Every agent reports this
+/// feature.
 pub const SNAPSHOTS: &str = "snapshots";
 pub(crate) const PREFIX: &str = "/plasmavmc/v1/snapshots/";
-/// Longest error text of a node that is kept.
+/// Maximum stored length of an error message from a node.
 const MAX_REASON_CHARS: usize = 1000;
 
-/// The snapshots of a VM, and the work on its disks that its node has not finished.
+/// The snapshots of a VM, and the rollback and clone work that its node has not finished yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Snapshots {
     /// Oldest first.
     pub entries: Vec<SnapshotEntry>,
     pub rollback: Option<Rollback>,
-    /// This VM is a clone whose disks do not exist yet.
+    /// Set while this VM is a clone whose disks do not exist yet.
     pub clone_source: Option<CloneSource>,
     /// The clones of this VM whose disks do not exist yet.
     pub clones: Vec<VmId>,
@@ -49,10 +51,10 @@ pub struct SnapshotEntry {
     pub state: State,
     pub reason: Option<String>,
     pub consistent: bool,
-    /// Besides the boot disk.
+    /// The volumes included in addition to the boot disk.
     pub volumes: Vec<VolumeId>,
     pub size_bytes: u64,
-    /// The open operation that creates or deletes it.
+    /// The open operation that is creating or deleting the snapshot.
     pub operation: Option<Uuid>,
 }
 
@@ -66,11 +68,12 @@ pub struct Rollback {
 pub struct CloneSource {
     pub vm: VmId,
     pub snapshot: Option<Uuid>,
-    /// The clone's volumes and their sources, besides the boot disk.
+    /// Maps each of the clone's volumes to its source volume. The boot disk is not included.
     pub volumes: BTreeMap<VolumeId, VolumeId>,
 }
 
-/// What only the control plane needs of a snapshot. Missing for one that was recovered from its node.
+/// The snapshot metadata that only the control plane needs. A snapshot that was recovered from its node has
+/// no such record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotRecord {
     #[serde(
@@ -84,7 +87,7 @@ pub struct SnapshotRecord {
     pub config: VmConfig,
     /// Absent in the snapshots of older builds.
     pub identity: Option<crate::identity::Identity>,
-    /// Who requested it. A schedule deletes only its own.
+    /// The requester. A schedule deletes only the snapshots that it created.
     #[serde(default)]
     pub created_by: String,
 }
@@ -104,12 +107,13 @@ impl Snapshots {
         *self == Self::default()
     }
 
-    /// What counts against the project's volume storage.
+    /// Returns the total size, which counts against the project's volume quota.
     pub fn size_bytes(&self) -> u64 {
         self.entries.iter().map(|entry| entry.size_bytes).sum()
     }
 
-    /// Takes over a node's report. Returns the operations that end by it, each with its error.
+    /// Applies a node's report. Returns the operations that the report ends, each with its error if it
+    /// failed.
     fn hear(&mut self, report: &SnapshotReport) -> Vec<(Uuid, Option<String>)> {
         let mut ended = Vec::new();
         let text = |error: &str| (!error.is_empty()).then(|| error.chars().take(MAX_REASON_CHARS).collect());
@@ -151,7 +155,8 @@ impl Snapshots {
             .rollback
             .take_if(|rollback| rollback.operation.to_string() == report.rollback_id)
         {
-            // Otherwise its operation ends when the VM runs again.
+            // Only a failed rollback ends the operation here. After a successful one, it ends when the VM
+            // runs again.
             ended.extend(text(&report.rollback_error).map(|error| (rollback.operation, Some(error))));
         }
         ended
@@ -185,7 +190,8 @@ impl Store {
         Ok(self.get(&key(vm, id)).await?.map(|stored| stored.value))
     }
 
-    /// Takes over what a VM's node says of its snapshots, in one transaction with the quota and the operations.
+    /// Applies a node's report on a VM's snapshots, and updates the quota and the operations in the same
+    /// transaction. A report from another node or epoch than the VM's current one is ignored.
     pub async fn snapshots_heard(
         &self,
         node: &Name,
@@ -222,7 +228,8 @@ impl Store {
             {
                 let mut next = operation.value.clone();
                 next.detail = Some("the disks were rolled back".to_owned());
-                // It has timed out, but must not claim that the data is unchanged.
+                // If the operation has already timed out, mark it as done: a failure would suggest that the
+                // disks are unchanged.
                 let next = if next.is_open() {
                     next
                 } else {
@@ -247,6 +254,7 @@ impl Store {
         .await
     }
 
+    /// Returns the write that removes `clone` from its source VM's pending clones.
     async fn clone_ended(
         &self,
         project: ProjectId,
@@ -264,7 +272,8 @@ impl Store {
         })
     }
 
-    /// Deletes the records of the snapshots that `after` no longer has, and returns their share of the quota.
+    /// Returns the writes that delete the records of the snapshots that `after` no longer has, and release
+    /// their quota.
     async fn snapshots_freed(&self, before: &VmRecord, after: &VmRecord) -> Result<WriteSet, StoreError> {
         let remains = |id| after.snapshots.entries.iter().any(|entry| entry.id == id);
         let gone: Vec<_> = before

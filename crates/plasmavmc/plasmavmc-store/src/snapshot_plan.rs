@@ -1,4 +1,4 @@
-//! A VM's snapshots in the agent protocol, and back.
+//! Converts a VM's snapshots to and from the agent protocol's `SnapshotPlan`.
 
 use crate::snapshot::{SnapshotEntry, Snapshots};
 use plasmavmc_client::agent::{CloneSource, Rollback, SnapshotGoal, SnapshotPlan, SnapshotSpec};
@@ -20,7 +20,7 @@ fn spec(entry: &SnapshotEntry) -> SnapshotSpec {
 }
 
 impl Snapshots {
-    /// What the VM's node is told.
+    /// Returns the plan to send to the VM's node, or `None` if it would be empty.
     pub fn plan(&self) -> Option<SnapshotPlan> {
         let plan = SnapshotPlan {
             snapshots: self.entries.iter().map(spec).collect(),
@@ -41,8 +41,9 @@ impl Snapshots {
         (plan != SnapshotPlan::default()).then_some(plan)
     }
 
-    /// After a restore of Chainfire: the snapshots are those of the node's last assignment, since the node has their data.
-    /// Work that the backup had pending is over by now.
+    /// Rebuilds the snapshot list after a restore of Chainfire. The node's last assignment is authoritative,
+    /// because the node holds the data. Work that was pending at the time of the backup is treated as
+    /// finished.
     pub(crate) fn recovered(&self, plan: Option<&SnapshotPlan>) -> Self {
         let entry = |spec: &SnapshotSpec| {
             let id = spec.id.parse().ok()?;

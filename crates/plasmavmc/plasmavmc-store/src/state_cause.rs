@@ -1,4 +1,4 @@
-//! Why a VM is in its state, where code must know it.
+//! The machine-readable cause of a VM's current state.
 
 use plasmavmc_client::{agent, startup};
 use serde::{Deserialize, Serialize};
@@ -16,7 +16,7 @@ pub enum StateCause {
 }
 
 impl StateCause {
-    /// `None` in the report of an older agent.
+    /// Returns the cause in a report, or `None` if an older agent sent it.
     pub fn of_report(report: &agent::Observed) -> Option<Self> {
         match report.cause() {
             agent::StateCause::Unspecified => None,
@@ -26,7 +26,8 @@ impl StateCause {
         }
     }
 
-    /// Agents up to release 42771329 send only a text, and its servers store only that.
+    /// Infers the cause from the reason text. Agents up to release 42771329 send only that text, and servers
+    /// up to that release store nothing else.
     fn of_text(reason: &str) -> Self {
         if reason.starts_with(startup::WAITING) {
             Self::StartOrder

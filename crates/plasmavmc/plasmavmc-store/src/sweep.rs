@@ -1,8 +1,9 @@
-//! What the background reconciler reads and repairs.
+//! The background sweep, which finds and repairs inconsistencies between records.
 //!
-//! Leftovers are found by reading them first and the VMs afterwards: a VM's records are created in one transaction
-//! and its id is never used again, so what has no VM in the later reading will never have one. Each deletion is
-//! guarded by the revision that was read and by the leadership of whoever sweeps.
+//! To find leftover keys safely, the sweep reads them first and the VMs afterwards. A VM's records are
+//! created in one transaction and its ID is never reused, so a key whose VM is missing from the later read
+//! will never have one. Each deletion is guarded by the revision that was read and by the sweeping server's
+//! leadership.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,52 +19,52 @@ use crate::vm::alloc_op;
 use crate::volume_sweep::VolumeSnapshot;
 use crate::{Store, StoreError, Stored, decode, encode, keys, node, power, unchanged, while_doing};
 
-/// A node is nudged about a VM ever more seldom, at the end every 64 times the first wait.
+/// The wait before an assignment is resent doubles each time, up to 64 times the initial wait.
 const MAX_DOUBLINGS: u64 = 6;
-/// A migration without progress for this long is aborted; agents give up earlier.
+/// A migration without progress for this long is aborted. Agents time out earlier.
 const MIGRATION_STALL_MS: i64 = 40 * 60_000;
 
-/// Everything at about one time: leftovers can be told from it.
+/// The records that a sweep examines. They are read one prefix after another, not at a single revision.
 #[derive(Debug)]
 pub struct Picture {
-    /// Keys that belong to a VM, with the VM they name.
+    /// Keys that belong to a VM, each with that VM's ID.
     belongings: Vec<(KeyValue, VmId)>,
     allocs: Vec<(String, Stored<AllocRecord>)>,
     groups: Vec<(String, Stored<GroupRecord>)>,
-    /// Projects that have a quota or use something of it.
+    /// The stored usage of each project that has a quota record.
     projects: BTreeMap<ProjectId, Usage>,
     assigned: BTreeMap<String, Stored<AssignRecord>>,
     observed: BTreeMap<VmId, Stored<ObservedRecord>>,
     pub vms: Vec<Stored<VmRecord>>,
-    /// VMs that keep their claims although no project has them.
+    /// Orphaned VMs, which keep their claims although they belong to no project.
     orphans: Vec<VmRecord>,
     alive: BTreeSet<String>,
     volumes: VolumeSnapshot,
 }
 
-/// What a sweep did.
+/// Counts of the repairs that a sweep made.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Swept {
-    /// VMs freed.
+    /// VMs released.
     pub released: u64,
-    /// Records deleted that belonged to nothing.
+    /// Leftover records and claims deleted.
     pub leftovers: u64,
-    /// Assignments written again or sent once more.
+    /// Assignments recreated or resent.
     pub assigned: u64,
-    /// Projects whose use was counted anew: they have VMs from before there were quotas.
+    /// Projects whose usage was corrected, for example because they have VMs that predate quotas.
     pub recounted: u64,
-    /// Migrations given up that nobody would have ended.
+    /// Migrations and volume moves aborted because they could not finish.
     pub given_up: u64,
 }
 
-/// The nodes that a VM has a claim on.
+/// Returns the nodes on which a VM holds a claim: its own and any migration target.
 pub(super) fn places(vm: &VmRecord) -> impl Iterator<Item = &Name> {
     std::iter::once(&vm.placed.node).chain(vm.migration.as_ref().map(|moving| &moving.to))
 }
 
 impl Store {
-    /// Corrects a node's volume claims now. Those of replicas otherwise follow their VMs only at the next sweep, which is too late
-    /// for deciding whether the node can be removed.
+    /// Corrects a node's volume claims immediately. Replica claims are otherwise updated only by the next
+    /// sweep, which is too late for deciding whether the node can be removed.
     #[hearth_service::boxed]
     pub async fn reconcile_volume_claims(&self, node: &Name) -> Result<(), StoreError> {
         let key = keys::node_alloc(node);
@@ -79,7 +80,7 @@ impl Store {
         .await
     }
 
-    /// Reads the picture: belongings first, VMs last.
+    /// Reads the input of a sweep. VMs are read last; the module documentation explains why.
     pub async fn picture(&self) -> Result<Picture, StoreError> {
         let list = async |prefix: &str| {
             self.client()
@@ -103,7 +104,8 @@ impl Store {
             }
         }
         for kv in list(plasmavmc_client::names::PREFIX).await? {
-            // What is not ours to read is not ours to delete.
+            // Skip entries that cannot be parsed. They may belong to another writer, so they must not be
+            // deleted.
             if let Ok(name) = plasmavmc_client::names::parse(&kv.key, &kv.value) {
                 belongings.push((kv, name.vm));
             }
@@ -127,7 +129,7 @@ impl Store {
             } else if let Some(key) = node::name_of(&kv.key, "/info").map(|name| keys::node_alloc(&name))
                 && allocs.last().is_none_or(|(last, _)| *last != key)
             {
-                // A node without claims may lack those of replicas.
+                // Include nodes without an alloc record, because they may be missing replica claims.
                 allocs.push((
                     key,
                     Stored {
@@ -150,7 +152,8 @@ impl Store {
         }
         let sessions = list(keys::SESSIONS).await?;
         let alive = sessions.iter().map(|kv| kv.key_text().into_owned()).collect();
-        // Before the records that an adoption turns them into.
+        // Read orphans before VMs and volumes, so that an orphan that is adopted meanwhile appears in at
+        // least one of the reads.
         let orphans = self.orphan_vms().await?;
         let orphans = orphans.into_iter().map(|orphan| orphan.value.vm).collect();
         let volumes = self.volume_picture().await?;
@@ -173,9 +176,9 @@ impl Store {
         })
     }
 
-    /// Makes everything agree. Idempotent; can be cut anywhere.
+    /// Runs one sweep. This is idempotent and safe to interrupt at any point.
     pub async fn sweep(&self, leader: &Compare, now_ms: i64, stuck_ms: i64) -> Result<Swept, StoreError> {
-        // A restore is best noticed early, while the sessions of the backup still exist.
+        // Check for a restore of Chainfire first, while the sessions from the backup still exist.
         self.cluster(None).await?;
         let picture = self.picture().await?;
         let mut swept = Swept::default();
@@ -256,8 +259,8 @@ impl Store {
         Ok(swept)
     }
 
-    /// Writes an assignment that is missing, or nudges one that has waited too long for its node, so that its session
-    /// sends it again.
+    /// Recreates a missing assignment. If `nudge_at_ms` is set, also rewrites an existing one, so that the
+    /// node's session sends it again. Returns true if it wrote anything.
     async fn assign_again(
         &self,
         picture: &Picture,
@@ -302,7 +305,8 @@ impl Store {
         Ok(())
     }
 
-    /// Takes claims of VMs that do not exist off a node; how many.
+    /// Removes a node's claims for VMs that no longer exist or are no longer on that node. Returns the number
+    /// removed.
     async fn trim_alloc(
         &self,
         key: &str,
@@ -334,7 +338,7 @@ impl Store {
 }
 
 impl Store {
-    /// Takes members that do not exist out of a group; how many.
+    /// Removes the members that no longer exist from a placement group. Returns the number removed.
     async fn trim_group(
         &self,
         key: &str,
@@ -356,14 +360,15 @@ impl Store {
 }
 
 impl Picture {
-    /// Why a migration will not end by itself: the agents report everything else.
+    /// Returns the reason to abort a VM's migration if it cannot finish. The agents report all other failures
+    /// themselves.
     fn hopeless(&self, vm: &VmRecord, now_ms: i64) -> Option<String> {
         let moving = vm.migration.as_ref()?;
         let lost = places(vm).find(|node| !self.alive.contains(&keys::session(node)));
         if let Some(node) = lost {
             return Some(format!("node {node} became unreachable"));
         }
-        // Only a running guest is sent; until then room is kept for it elsewhere.
+        // A live migration needs a running guest. Until it is aborted, it reserves capacity on the target.
         if !moving.offline && matches!(self.phase_of(vm), Phase::Stopped | Phase::Failed | Phase::Gone) {
             return Some("the guest is no longer running".to_owned());
         }
@@ -384,8 +389,8 @@ impl Picture {
         self.alive.contains(&format!("{}{node}", keys::SESSIONS))
     }
 
-    /// What migrations and replicas claim of a node's pools. A replica keeps a lost node from being removed only if it may
-    /// be the last copy.
+    /// Returns the claims of migrations and replicas on a node's pools. A replica blocks the removal of an
+    /// unreachable node only if it may be the last copy.
     fn incoming_claims(&self, alloc_key: &str) -> Vec<(Option<&str>, VolumeId, u64)> {
         let mut claims = Vec::new();
         for vm in self.vms.iter().map(|vm| &vm.value) {
@@ -411,8 +416,8 @@ impl Picture {
         claims
     }
 
-    /// Projects whose use does not look as it stands written. The picture is of several moments: those that are named
-    /// are counted again exactly.
+    /// Returns the projects whose stored usage seems wrong. The records were read at different revisions, so
+    /// the caller must recount these projects exactly.
     fn miscounted(&self) -> Vec<ProjectId> {
         let mut counted: BTreeMap<ProjectId, Usage> = self
             .projects
@@ -434,10 +439,10 @@ impl Picture {
             .collect()
     }
 
-    /// True when a node that is there has not reported anything about a VM for too long. Each nudge doubles the wait:
-    /// a guest that has switched itself off waits for ever, and that is nobody's fault.
+    /// Whether a live node has not reported on a VM for too long. Each nudge doubles the wait, because a
+    /// guest that has powered itself off legitimately stays in that state forever.
     fn waits(&self, vm: &VmRecord, now_ms: i64, stuck_ms: i64) -> bool {
-        let seen = self
+        let last_report_ms = self
             .observed
             .get(&vm.id)
             .map_or(vm.created_at_ms, |seen| seen.value.accepted_at_ms);
@@ -447,10 +452,10 @@ impl Picture {
             .map_or((0, 0), |assign| (assign.value.nudges, assign.value.nudged_at_ms));
         let wait_ms = stuck_ms << nudges.min(MAX_DOUBLINGS);
         let alive = self.alive.contains(&keys::session(&vm.placed.node));
-        alive && now_ms - seen.max(nudged_at_ms) >= wait_ms
+        alive && now_ms - last_report_ms.max(nudged_at_ms) >= wait_ms
     }
 
-    /// True when a VM's power is as it should be, but the node has not said that it has taken the last change over.
+    /// Whether the node has not yet confirmed the VM's latest generation, pause state or resets.
     fn is_behind(&self, vm: &VmRecord) -> bool {
         self.observed.get(&vm.id).is_none_or(|seen| {
             let seen = &seen.value;

@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use hearth_service::clock;
 
-/// Milliseconds since 1970 by this server's clock.
+/// Returns the Unix time in milliseconds, by this server's clock.
 pub fn now_ms() -> i64 {
     i64::try_from(clock::now_ms()).unwrap_or(i64::MAX)
 }
 
-/// Milliseconds since 1970 as RFC 3339; empty when a damaged record holds a time that is none.
+/// Formats a Unix time in milliseconds as RFC 3339. Returns an empty string if the value is out of range, as
+/// in a corrupt record.
 pub fn rfc3339(unix_ms: i64) -> String {
     u64::try_from(unix_ms)
         .ok()

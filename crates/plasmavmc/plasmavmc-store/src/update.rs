@@ -1,7 +1,8 @@
 //! Changes to a VM that take effect later than they are requested.
 //!
-//! A VM is charged for growth at once, and for what it gives up until its node reports that the guest no longer has it.
-//! Likewise, a VM that was made highly available is not restarted elsewhere until its node reports that the guard covers it.
+//! A VM is charged for added resources immediately, and stays charged for removed ones until its node reports
+//! that the guest no longer uses them. Likewise, a VM that was made highly available is not restarted
+//! elsewhere until its node reports that the guard (the fencing agent) covers it.
 
 use chainfire_client::{Compare, Op, Txn};
 use plasmavmc_client::names::{DEFAULT_TTL_S, PublishedName, PublishedNic};
@@ -16,15 +17,15 @@ use crate::requests::WriteSet;
 use crate::vm::{VmView, alloc_op};
 use crate::{Store, StoreError, Stored, encode, keys, unchanged};
 
-/// What earlier changes have left in a VM's record.
+/// The state that earlier updates have left in a VM's record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct UpdateState {
-    /// What the VM is charged for, while that is more than its `resources`.
+    /// The resources that the VM is charged for, while they exceed its `resources`.
     pub held: Option<Resources>,
     /// `ha` was turned on, and the node has not confirmed it yet.
     pub ha_unconfirmed: bool,
-    /// How often the SSH keys or the user data were changed. It is part of cloud-init's instance id.
+    /// How often the SSH keys or the user data have changed. This is part of cloud-init's instance ID.
     pub guest_data_revision: u32,
 }
 
@@ -34,7 +35,7 @@ impl UpdateState {
     }
 }
 
-/// What a running guest has; see `RunningConfig` in the agent protocol.
+/// The configuration of a running guest; see `RunningConfig` in the agent protocol.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunningRecord {
     pub resources: Resources,
@@ -65,7 +66,7 @@ impl From<&plasmavmc_client::agent::RunningConfig> for RunningRecord {
 }
 
 impl VmRecord {
-    /// What the VM takes of its node and of the quota.
+    /// Returns the resources that the VM claims on its node and in the quota.
     pub fn claim(&self) -> Resources {
         self.updates.held.unwrap_or(self.resources)
     }
@@ -84,7 +85,8 @@ impl VmRecord {
         self.ha && !self.updates.ha_unconfirmed
     }
 
-    /// The record without what `seen` shows to be applied, if there is any such thing.
+    /// Clears the pending changes that an observation confirms and returns the updated record, or `None` if
+    /// it confirms none.
     fn after_report(&self, seen: &ObservedRecord) -> Option<Self> {
         let waits = self.updates.held.is_some() || self.updates.ha_unconfirmed;
         if !waits || seen.generation < self.generation {
@@ -97,13 +99,13 @@ impl VmRecord {
             None => return None,
         };
         let mut after = self.clone();
-        // A report never raises a claim: that would pass the quota by.
+        // Cap the usage at the current claim. A report that raised the claim would bypass the quota check.
         after.keep_charged(in_use.saturating_sub(in_use.saturating_sub(self.claim())));
         after.updates.ha_unconfirmed &= !guarded;
         (after != *self).then_some(after)
     }
 
-    /// Its DNS record.
+    /// Returns the DNS record of the VM's NIC 0.
     pub(super) fn published_name(&self) -> PublishedName {
         PublishedName {
             project: self.project.clone(),
@@ -116,7 +118,7 @@ impl VmRecord {
     }
 }
 
-/// Writes the VM's DNS records.
+/// Returns the operation that publishes the VM's DNS records, or deletes them if there is nothing to publish.
 pub(super) fn publish(vm: &VmRecord) -> Result<Op, StoreError> {
     let name = vm.published_name();
     // A bridged NIC has no address until the LAN's DHCP server assigns one. A deleted project has no names.
@@ -135,18 +137,18 @@ pub(super) fn publish(vm: &VmRecord) -> Result<Op, StoreError> {
 }
 
 impl VmView {
-    /// The last report in the current epoch.
+    /// Returns the last report from the VM's current epoch.
     pub fn seen(&self) -> Option<&ObservedRecord> {
         let seen = self.observed.as_ref().map(|seen| &seen.value);
         seen.filter(|seen| seen.epoch == self.record.value.placed.epoch)
     }
 
-    /// What the guest runs with, if there is one and its agent says so.
+    /// Returns the running guest's configuration, if a guest is running and its agent reports it.
     pub fn running(&self) -> Option<&RunningRecord> {
         self.seen()?.running.as_ref()
     }
 
-    /// The settings in effect: those that the guest was started with, or else the desired ones.
+    /// Returns the settings in effect: those that the guest was started with, or else the desired ones.
     pub fn effective_settings(&self) -> VmSettings {
         let running = self
             .running()
@@ -173,7 +175,7 @@ impl VmView {
     }
 }
 
-/// The quota and the nodes that a VM is charged to, as they were read.
+/// The quota and node claims that a VM is charged to, with the revisions at which they were read.
 #[derive(Debug)]
 pub struct Charges {
     pub quota: Stored<QuotaRecord>,
@@ -181,7 +183,7 @@ pub struct Charges {
 }
 
 impl Charges {
-    /// Writes them, if nobody else has meanwhile.
+    /// Returns the writes for the quota and the claims, guarded against concurrent changes.
     pub fn write_set(&self, vm: &VmRecord) -> Result<WriteSet, StoreError> {
         let mut write_set = WriteSet {
             guards: vec![unchanged(&keys::quota(vm.project_id), self.quota.revision)],
@@ -206,7 +208,8 @@ impl Store {
         Ok(Charges { quota, nodes })
     }
 
-    /// Frees what a report shows to be given up, and confirms high availability. True if the record must be read again.
+    /// Releases the resources that a report shows the guest no longer uses, and confirms high availability.
+    /// Returns true if the caller must read the VM record again.
     pub(super) async fn settle_update(
         &self,
         vm: &Stored<VmRecord>,
@@ -236,7 +239,7 @@ impl Store {
     }
 }
 
-/// Moves a VM's name claim and its DNS record.
+/// Returns the writes that move a VM's name claim and DNS record to its new name.
 pub fn renaming(before: &VmView, after: &VmRecord) -> Result<WriteSet, StoreError> {
     let old = &before.record.value;
     let key = keys::vm_name(after.project_id, &after.name);

@@ -1,5 +1,7 @@
-//! What VMs have taken. Written in the transactions that accept what nodes say of them and that free them, so that nothing is counted
-//! twice or left out, whoever dies.
+//! Metering of VMs' resource usage.
+//!
+//! Usage is written in the same transactions that accept a node's report or release a VM, so a crash can
+//! neither lose usage nor count it twice.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +13,7 @@ use crate::records::{ObservedRecord, Record, VERSION, VmRecord, base_version, ne
 use crate::requests::WriteSet;
 use crate::{Store, StoreError, Stored, encode, keys, unchanged};
 
-/// The account of a VM. It outlives the VM for a while.
+/// A VM's usage account. It is retained for some time after the VM is deleted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UsageRecord {
     #[serde(
@@ -24,24 +26,25 @@ pub struct UsageRecord {
     pub name: Name,
     pub resources: Resources,
     pub account: Account,
-    /// What it has taken at earlier sizes.
+    /// The monthly usage accumulated at each of the VM's earlier sizes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub earlier: Vec<(Resources, BTreeMap<String, Taken>)>,
-    /// When the VM was gone.
+    /// When the VM was deleted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gone_at_ms: Option<i64>,
-    /// Of a VM that is gone: the first epoch that no node has seen, for a restore from the trash.
+    /// For a deleted VM: the first epoch that no node has seen. A restore from the trash uses it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     next_epoch: Option<u64>,
 }
 
 impl Record for UsageRecord {}
 
-/// Most sizes that a VM's account keeps apart; the oldest is dropped.
+/// Maximum number of earlier sizes in an account. Beyond it, the oldest is dropped.
 const MAX_SIZES: usize = 100;
 
 impl UsageRecord {
-    /// Goes on at another size. Time at a size that the VM has had before is added to that size's months.
+    /// Continues metering at a new size. If the VM has had that size before, further time is added to that
+    /// size's monthly totals.
     fn resize(&mut self, resources: Resources, now_ms: i64) {
         let months = self.account.close(now_ms);
         self.earlier.push((self.resources, months));
@@ -55,13 +58,13 @@ impl UsageRecord {
     }
 }
 
-/// Whether there is a guest.
+/// Whether the observation shows a live guest.
 fn is_on(seen: &ObservedRecord) -> bool {
     matches!(seen.phase, Phase::Running | Phase::Stopping)
 }
 
 impl Store {
-    /// What goes into the transaction that accepts an observation.
+    /// Returns the usage update for the transaction that accepts an observation.
     pub(super) async fn metering(
         &self,
         vm: &VmRecord,
@@ -84,7 +87,8 @@ impl Store {
         .await
     }
 
-    /// What goes into the transaction that changes a VM's name or what it is charged for.
+    /// Returns the usage update for the transaction that changes a VM's name or the resources that it is
+    /// charged for.
     pub async fn metered_change(
         &self,
         before: &VmRecord,
@@ -103,7 +107,7 @@ impl Store {
         .await
     }
 
-    /// What goes into the transaction that frees a VM.
+    /// Returns the final usage update for the transaction that releases a VM.
     pub(super) async fn metered_to_the_end(
         &self,
         vm: &VmRecord,
@@ -121,7 +125,8 @@ impl Store {
         .await
     }
 
-    /// Continues the account of a VM that returns from the trash, and gives the VM an epoch that no node has seen.
+    /// Reopens the account of a VM that is restored from the trash, and gives the VM an epoch that no node
+    /// has seen.
     pub async fn metered_again(&self, vm: &mut VmRecord, now_ms: i64) -> Result<WriteSet, StoreError> {
         let mut epoch = vm.next_epoch();
         let restored = &*vm;
@@ -140,7 +145,7 @@ impl Store {
         Ok(write_set)
     }
 
-    /// Whether the VM has ever had a guest.
+    /// Whether the VM has ever run.
     pub(super) async fn has_run(&self, vm: &VmRecord) -> Result<bool, StoreError> {
         let usage = self
             .get::<UsageRecord>(&keys::usage(vm.project_id, vm.id))
@@ -148,6 +153,7 @@ impl Store {
         Ok(vm.pinned_machine_type.is_some() || usage.is_some_and(|usage| usage.value.account.has_run()))
     }
 
+    /// Applies `charge` to the VM's usage record, creating it if necessary, and returns the guarded write.
     async fn charged(
         &self,
         vm: &VmRecord,
@@ -176,7 +182,7 @@ impl Store {
         })
     }
 
-    /// Accounts of a project after a position, and the position to go on from when there are more.
+    /// Returns a page of a project's usage records, and the cursor for the next page if there is one.
     pub async fn usage_page(
         &self,
         project: ProjectId,

@@ -1,4 +1,4 @@
-//! VMs in the store: creation in one transaction, reading, release in one transaction.
+//! Creating, reading and releasing VMs. Creation and release are each a single transaction.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -15,10 +15,10 @@ use crate::requests::WriteSet;
 use crate::security::{claim_address, present};
 use crate::{Store, StoreError, Stored, decode, encode, keys, pairs, power, unchanged, while_doing};
 
-/// Most records read in one transaction (etcd allows 128 operations).
+/// Maximum number of records read in one transaction (etcd allows 128 operations).
 pub(crate) const READ_BATCH: usize = 100;
 
-/// A VM with what is known of it.
+/// A VM's record, its last observation and the liveness of its node.
 #[derive(Clone, Debug)]
 pub struct VmView {
     pub record: Stored<VmRecord>,
@@ -26,52 +26,54 @@ pub struct VmView {
     pub node_alive: bool,
 }
 
-/// All that the creation of a VM was decided on.
+/// A VM to create, and the state on which its placement was decided.
 #[derive(Debug)]
 pub struct Creation<'a> {
     pub vm: &'a VmRecord,
     pub node: &'a NodeSnapshot,
-    /// The node's claims with this VM's in them.
+    /// The node's claims, including this VM's.
     pub alloc: &'a AllocRecord,
-    /// The project's quota and the groups, as they were read.
+    /// The project's quota and the placement groups, as they were read.
     pub basis: &'a Basis,
-    /// What is used of the quota with this VM.
+    /// The project's usage, including this VM.
     pub used: Usage,
-    /// Where the record of the request will be, if it has an idempotency key.
+    /// The key of the request's idempotency record, if the request has an idempotency key.
     pub request: Option<&'a str>,
-    /// What is written beside.
+    /// Additional guards and writes for the transaction.
     pub write_set: &'a WriteSet,
 }
 
-/// What became of a creation.
+/// The result of a transaction that creates a VM.
 #[derive(Debug)]
 pub enum Created {
-    /// It stands; the revision of its transaction, 0 where that is not known.
+    /// The VM was created. Holds the transaction's revision, or 0 if the response was lost.
     Done(i64),
-    /// The name belongs to this VM already.
+    /// The name is already in use by the given VM.
     NameTaken(VmId),
-    /// The idempotency key has been used.
+    /// The idempotency key has already been used.
     Replay,
     AddressTaken,
-    /// Something else has changed: the node, which is told of as it is now, the quota, a group or the image. Decide
-    /// again.
+    /// The node, the quota, a placement group or the image changed concurrently, so the caller must place the
+    /// VM again. The fields hold the current state of the node's keys.
     Changed {
         /// The node's keys that exist.
         node: Vec<KeyValue>,
-        /// The node's keys that do not.
+        /// The node's keys that do not exist.
         absent: Vec<String>,
-        /// The revision that this is of.
+        /// The revision at which these keys were read.
         revision: i64,
     },
 }
 
 impl Store {
-    /// Creates a VM with its claim, address, name and assignment, or nothing at all.
+    /// Atomically creates a VM with its node claim, address, name and assignment.
     pub async fn create_vm(&self, creation: &Creation<'_>) -> Result<Created, StoreError> {
         match self.commit_creation(creation_txn(creation)?, creation.vm).await? {
             None => Ok(Created::Done(0)),
             Some(outcome) if outcome.succeeded => Ok(Created::Done(outcome.revision)),
             Some(outcome) => {
+                // A guard failed. The reads of `creation_txn` show which one: the name claim (0), the address
+                // claim (1), the node's keys, and finally the idempotency record.
                 let claim = |index| {
                     pairs(&outcome, index)
                         .first()
@@ -105,7 +107,7 @@ impl Store {
         }
     }
 
-    /// Runs a transaction that creates `vm`. `None`: its response was lost, but the VM exists.
+    /// Runs a transaction that creates `vm`. Returns `None` if the response was lost but the VM exists.
     pub(super) async fn commit_creation(
         &self,
         txn: Txn,
@@ -123,7 +125,7 @@ impl Store {
         }
     }
 
-    /// The VM that holds a name in a project.
+    /// Looks up a VM by its name in a project.
     pub async fn vm_by_name(&self, project: ProjectId, name: &Name) -> Result<Option<VmView>, StoreError> {
         match self.get::<ClaimRecord>(&keys::vm_name(project, name)).await? {
             Some(claim) => self.vm(project, claim.value.vm).await,
@@ -131,7 +133,6 @@ impl Store {
         }
     }
 
-    /// One VM.
     pub async fn vm(&self, project: ProjectId, vm: VmId) -> Result<Option<VmView>, StoreError> {
         let key = keys::vm(project, vm);
         let Some(record) = self.get::<VmRecord>(&key).await? else {
@@ -140,7 +141,7 @@ impl Store {
         Ok(self.with_observations(vec![record]).await?.pop())
     }
 
-    /// VMs of a project after a position, at most `limit`, and the position to go on from when there are more.
+    /// Returns up to `limit` VMs of a project, and the cursor for the next page if there is one.
     pub async fn vms_page(
         &self,
         project: ProjectId,
@@ -155,7 +156,7 @@ impl Store {
         Ok((self.with_observations(records).await?, next))
     }
 
-    /// Adds what is known of VMs: their last observation and whether their node's session lives.
+    /// Adds to each VM record its last observation and whether its node has a session.
     pub async fn with_observations(&self, records: Vec<Stored<VmRecord>>) -> Result<Vec<VmView>, StoreError> {
         let mut views = Vec::with_capacity(records.len());
         let mut alive: BTreeMap<Name, bool> = BTreeMap::new();
@@ -187,7 +188,8 @@ impl Store {
         Ok(views)
     }
 
-    /// The creation that an idempotency key was used for, on a server of before there were records of all requests.
+    /// Returns the claim that an older server stored for the idempotency key of a VM creation. Those servers
+    /// predate the general idempotency records.
     pub async fn idempotency(
         &self,
         project: ProjectId,
@@ -199,7 +201,7 @@ impl Store {
             .map(|claim| claim.value))
     }
 
-    /// Addresses that are taken in a project's network, or in those that all projects share.
+    /// Returns the addresses in use in a project's network or, for `None`, in the shared networks.
     pub async fn taken_addresses(&self, network: Option<u16>) -> Result<BTreeSet<Ipv4Addr>, StoreError> {
         let prefix = keys::addresses_of(network);
         let range = RangeRequest {
@@ -216,7 +218,10 @@ impl Store {
         Ok(listing.kvs.iter().filter_map(|kv| keys::last(&kv.key)).collect())
     }
 
-    /// Frees everything of a VM, if it is as it was read. False when it is not. `meter`: what its guest's counters showed last.
+    /// Deletes a VM and releases its claims in one transaction. `meter` is the last reading of the guest's
+    /// counters.
+    ///
+    /// Returns false if the VM or another record involved changed since it was read.
     pub(crate) async fn release_vm(
         &self,
         vm: &Stored<VmRecord>,
@@ -225,7 +230,8 @@ impl Store {
         now_ms: i64,
     ) -> Result<bool, StoreError> {
         let record = &vm.value;
-        // The turns are never closed, and if they were: without one it is only slower.
+        // The lock only reduces conflicts, so the release can proceed without it. Its semaphores are never
+        // closed anyway.
         let _turn = self.freeing.take(record.project_id).await.ok();
         let alloc_key = keys::node_alloc(&record.placed.node);
         let alloc = self.get::<AllocRecord>(&alloc_key).await?;
@@ -298,7 +304,8 @@ impl Store {
     }
 }
 
-/// Claims that are empty are not kept: after the last VM nothing is left.
+/// Returns the operation that stores a node's claims. An empty record is deleted instead, so that none
+/// remains after the last VM.
 pub(crate) fn alloc_op(key: &str, alloc: &AllocRecord) -> Result<Op, StoreError> {
     if alloc.alloc.is_empty() {
         Ok(Op::delete(key))
@@ -307,7 +314,7 @@ pub(crate) fn alloc_op(key: &str, alloc: &AllocRecord) -> Result<Op, StoreError>
     }
 }
 
-/// True when a write may or may not have been applied.
+/// Whether the failed write may have been applied anyway.
 pub(crate) fn is_unknown(error: &StoreError) -> bool {
     matches!(
         error,
@@ -318,11 +325,12 @@ pub(crate) fn is_unknown(error: &StoreError) -> bool {
     )
 }
 
-/// The keys of a node that a placement is guarded by.
+/// Returns the keys of a node that guard a placement.
 pub(super) fn node_keys(node: &Name) -> [String; 3] {
     [keys::node_info(node), keys::node_alloc(node), keys::session(node)]
 }
 
+/// Returns guards that require the quota and the placement groups to be unchanged.
 pub(super) fn basis_guards(project: ProjectId, basis: &Basis) -> Vec<Compare> {
     let groups = basis.groups.iter().map(|(name, group)| {
         let revision = group.as_ref().map_or(0, |group| group.revision);
@@ -333,7 +341,8 @@ pub(super) fn basis_guards(project: ProjectId, basis: &Basis) -> Vec<Compare> {
         .collect()
 }
 
-/// The quota with what is used from now on, and the groups with their members changed.
+/// Returns the writes that set the project's usage to `used` and apply `change` to the members of each
+/// placement group.
 pub(super) fn basis_writes(
     project: ProjectId,
     basis: &Basis,
@@ -355,7 +364,8 @@ pub(super) fn basis_writes(
     Ok(writes)
 }
 
-/// Writes `alloc` as the claims of a node that is alive and as it was read.
+/// Returns the write that sets a node's claims to `alloc`. Its guards require the node to be alive and
+/// unchanged, so that concurrent placements cannot claim the same capacity.
 pub(super) fn node_claim(node: &NodeSnapshot, alloc: &AllocRecord) -> Result<WriteSet, StoreError> {
     let [info_key, alloc_key, session_key] = node_keys(&node.name);
     Ok(WriteSet {
@@ -368,7 +378,8 @@ pub(super) fn node_claim(node: &NodeSnapshot, alloc: &AllocRecord) -> Result<Wri
     })
 }
 
-/// Writes a new VM's record, name, address and assignment.
+/// Returns the writes for a new VM's record, name claim, address claim and assignment. The guards require the
+/// name and address to be free and the security groups to exist.
 pub(super) fn own_keys(vm: &VmRecord) -> Result<WriteSet, StoreError> {
     let claim = ClaimRecord {
         version: VERSION,
@@ -398,6 +409,7 @@ pub(super) fn own_keys(vm: &VmRecord) -> Result<WriteSet, StoreError> {
     Ok(WriteSet { guards, writes })
 }
 
+/// Returns all guards and writes that create a VM.
 pub fn creating(creation: &Creation<'_>) -> Result<WriteSet, StoreError> {
     let vm = creation.vm;
     let node = &vm.placed.node;
@@ -435,7 +447,7 @@ fn creation_txn(creation: &Creation<'_>) -> Result<Txn, StoreError> {
 }
 
 impl VmView {
-    /// A VM that was just placed: no node has said anything about it, and its node's session was there.
+    /// Returns the view of a VM that was just placed: it has no observation yet, and its node was alive.
     pub const fn unseen(record: Stored<VmRecord>) -> Self {
         Self {
             record,
@@ -444,7 +456,7 @@ impl VmView {
         }
     }
 
-    /// The phase of the current incarnation.
+    /// Returns the phase reported in the VM's current epoch.
     pub fn phase(&self) -> Phase {
         self.observed
             .as_ref()

@@ -13,21 +13,23 @@ use crate::requests::WriteSet;
 use crate::vm::{basis_guards, basis_writes, node_claim, node_keys, own_keys};
 use crate::{Store, StoreError, keys};
 
-/// Comparisons, writes or reads that one VM adds to a transaction at most, besides its security groups and its [`WriteSet`].
+/// Maximum number of comparisons, writes or reads that one VM adds to a transaction, not counting its
+/// security groups and its [`WriteSet`].
 pub const OPS_PER_VM: usize = 7;
-/// Operations that the VMs may take together. etcd allows 128; the quota and the record of changes need two.
+/// Maximum number of operations for all VMs together. etcd allows 128; the quota and the change log need two.
 pub const MAX_OPS: usize = 126;
 
 /// One VM of a batch.
 #[derive(Debug)]
 pub struct NewVm<'a> {
     pub vm: &'a VmRecord,
-    /// Where the record of its request will be, if it has an idempotency key.
+    /// The key of the request's idempotency record, if the request has an idempotency key.
     pub request: Option<&'a str>,
     pub write_set: WriteSet,
 }
 
-/// The keys that must be free for a VM: its name, its address and its request's.
+/// Returns the keys that must not exist yet for a new VM: its name claim, its address claim and its
+/// idempotency record.
 pub fn exclusive_keys(vm: &VmRecord, request: Option<&str>) -> Vec<String> {
     let address = Some(vm.placed.address).filter(|address| !address.is_unspecified());
     let address = address.map(|address| keys::address(vm.network_number(), address));
@@ -38,12 +40,13 @@ pub fn exclusive_keys(vm: &VmRecord, request: Option<&str>) -> Vec<String> {
         .collect()
 }
 
-/// What became of a batch.
+/// The result of creating a batch of VMs.
 #[derive(Debug)]
 pub enum BatchOutcome {
-    /// All VMs exist; the revision of the transaction, 0 where that is not known.
+    /// All VMs were created. Holds the transaction's revision, or 0 if it is unknown.
     Created(i64),
-    /// Nothing was written. Of the VMs' [`exclusive_keys`] and their nodes' keys, these exist and these do not.
+    /// Nothing was written. The fields show which of the VMs' [`exclusive_keys`] and of their nodes' keys
+    /// exist.
     Conflict {
         present: Vec<KeyValue>,
         absent: Vec<String>,
@@ -52,7 +55,8 @@ pub enum BatchOutcome {
 }
 
 impl Store {
-    /// Creates all VMs or none. The claims of `nodes` and `used` include them.
+    /// Creates all VMs or none. The claims in `nodes` and the usage in `used` must already include the new
+    /// VMs.
     pub async fn create_vms(
         &self,
         project: ProjectId,

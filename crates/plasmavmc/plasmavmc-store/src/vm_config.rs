@@ -1,4 +1,4 @@
-//! What follows from a VM's configuration: the host features that it needs, and how to recreate it.
+//! Derives the host features that a VM needs, and the request that would recreate it.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use plasmavmc_core::Desired;
 
 use crate::records::{ImageUse, VmRecord};
 
-/// The host features that a node must report to run a VM with these settings.
+/// Returns the host features that a node must report to run a VM with these settings.
 pub fn required_features(settings: &VmSettings) -> BTreeSet<String> {
     let hardware = [
         (settings.has_uefi() && !settings.has_secure_boot(), "uefi"),
@@ -20,7 +20,7 @@ pub fn required_features(settings: &VmSettings) -> BTreeSet<String> {
 }
 
 impl VmRecord {
-    /// The name of its image; empty if it has none.
+    /// Returns the name of the VM's image, or an empty string if it has none.
     pub fn image_name(&self) -> String {
         self.image
             .as_ref()
@@ -28,9 +28,11 @@ impl VmRecord {
             .unwrap_or_default()
     }
 
-    /// The request that creates a VM like this one. A root volume of its own becomes a new one; other volumes are not part
-    /// of it, except that `boot_volume` names a volume that it boots from and does not own. It has no description, because
-    /// snapshots and backups store it and older builds refuse that field.
+    /// Returns the request that would recreate this VM.
+    ///
+    /// A root volume that the VM owns is requested as a new volume. Other volumes are omitted, except that
+    /// `boot_volume` names a boot volume that the VM does not own. The description is omitted too, because
+    /// snapshots and backups store this value and older builds reject that field.
     pub fn config(&self) -> VmConfig {
         let names = |names: &BTreeSet<hearth_types::Name>| names.iter().map(ToString::to_string).collect();
         let mut vm = VmCreate {

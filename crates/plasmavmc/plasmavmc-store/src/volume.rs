@@ -1,5 +1,8 @@
-//! Volumes in the store. A volume's holder, its VM's record and its VM's epoch change in one transaction; so does what
-//! its project uses.
+//! Storage of volumes.
+//!
+//! A volume's holder, the record and epoch of its VM, and the project's usage always change in one
+//! transaction. Work on a detached volume, such as creating or deleting its file, is assigned to one node,
+//! called the volume's keeper.
 
 use std::collections::BTreeMap;
 
@@ -19,31 +22,31 @@ use crate::{Store, StoreError, Stored, decode, encode, keys, power, retry, uncha
 
 pub const FAIL_POINTS: [&str; 2] = ["volume.decided", "volume.written"];
 
-/// What the report of a VM says of its volumes.
+/// The volume states in a VM's status report.
 #[derive(Clone, Debug, Default)]
 pub struct VolumesSeen {
-    /// It names everything that is open.
+    /// Whether `listed` contains every volume that is open.
     pub known: bool,
     pub listed: BTreeMap<VolumeId, Listed>,
 }
 
-/// A change of a volume, and what changes with it.
+/// A change to a volume, with the related records that change in the same transaction.
 #[derive(Debug)]
 pub struct VolumeChange<'a> {
-    /// As it was read; revision 0: it is new.
+    /// The record as it was read. `None` for a new volume.
     pub before: Option<&'a Stored<VolumeRecord>>,
-    /// As it is from now on; `None`: gone.
+    /// The new record. `None` deletes the volume.
     pub after: Option<&'a VolumeRecord>,
-    /// Its VM, and that one as it is from now on.
+    /// The record of the volume's VM, as it was read and after the change.
     pub vm: Option<(&'a Stored<VmRecord>, &'a VmRecord)>,
-    /// The project's quota as it was read, and what is used of it from now on.
+    /// The project's quota as it was read, and its usage after the change.
     pub quota: Option<(&'a Stored<QuotaRecord>, Usage)>,
-    /// The claims on a node as they were read, and as they are from now on.
+    /// A node and its claims, as they were read and after the change.
     pub alloc: Option<(&'a Name, &'a Stored<AllocRecord>, &'a AllocRecord)>,
     pub write_set: WriteSet,
 }
 
-/// A new volume, or one that exists, that a new VM has from the beginning.
+/// The write that attaches a new or existing volume to a VM that is being created.
 #[derive(Debug)]
 pub struct Born<'a> {
     pub before: Option<&'a Stored<VolumeRecord>>,
@@ -51,7 +54,7 @@ pub struct Born<'a> {
 }
 
 impl Born<'_> {
-    /// What goes into the transaction that creates the VM.
+    /// Returns the guards and writes for the transaction that creates the VM.
     pub fn write_set(self) -> Result<WriteSet, StoreError> {
         let project = self.after.project_id;
         let id = self.after.id;
@@ -124,7 +127,7 @@ impl VolumeChange<'_> {
     }
 }
 
-/// The name's claim. It is of a volume, whose id stands in the place of a VM's.
+/// Returns the claim for a volume's name. Its `vm` field holds the volume's ID.
 fn claim_of(record: &VolumeRecord) -> ClaimRecord {
     ClaimRecord {
         version: VERSION,
@@ -137,7 +140,8 @@ fn claim_of(record: &VolumeRecord) -> ClaimRecord {
     }
 }
 
-/// What a keeper is told, and an earlier one is not told any more.
+/// Returns the writes that remove the previous keeper's work entry and, if the epoch or generation changed,
+/// notify the current keeper.
 fn work_writes(before: Option<&VolumeRecord>, after: Option<&VolumeRecord>) -> Result<Vec<Op>, StoreError> {
     let mut writes = Vec::new();
     let keeper = |record: Option<&VolumeRecord>| {
@@ -169,13 +173,13 @@ pub(crate) fn work_of(record: &VolumeRecord) -> VolumeWorkRecord {
 }
 
 impl Store {
-    /// Writes a change, if everything is as it was read. False when it is not: read again.
+    /// Commits a change. Returns false if a record changed since it was read; the caller must then read
+    /// again.
     pub async fn change_volume(&self, change: VolumeChange<'_>) -> Result<bool, StoreError> {
         self.commit_between(FAIL_POINTS, "changing a volume", change.into_write_set()?)
             .await
     }
 
-    /// One volume.
     pub async fn volume(
         &self,
         project: ProjectId,
@@ -184,7 +188,7 @@ impl Store {
         self.get(&keys::volume(project, volume)).await
     }
 
-    /// The volume that holds a name in a project.
+    /// Looks up a volume by its name in a project.
     pub async fn volume_by_name(
         &self,
         project: ProjectId,
@@ -199,7 +203,7 @@ impl Store {
         }
     }
 
-    /// Volumes of a project after a position, at most `limit`, and the position to go on from when there are more.
+    /// Returns up to `limit` volumes of a project, and the cursor for the next page if there is one.
     pub async fn volumes_page(
         &self,
         project: ProjectId,
@@ -214,7 +218,6 @@ impl Store {
         Ok((records, next))
     }
 
-    /// The names of VMs.
     pub async fn vm_names(
         &self,
         project: ProjectId,
@@ -234,7 +237,7 @@ impl Store {
         Ok(names)
     }
 
-    /// The volumes of a VM, as they are in the store.
+    /// Reads the records of the volumes attached to a VM.
     pub async fn volumes_of_vm(&self, vm: &VmRecord) -> Result<Vec<Stored<VolumeRecord>>, StoreError> {
         if vm.volumes.is_empty() {
             return Ok(Vec::new());
@@ -248,7 +251,7 @@ impl Store {
         found.collect()
     }
 
-    /// What follows for a VM's volumes from a report that has been accepted of it.
+    /// Returns the writes that apply an accepted VM report to the VM's volumes and to its list of volumes.
     pub(crate) async fn volumes_observed(
         &self,
         vm: &VmRecord,
@@ -280,7 +283,7 @@ impl Store {
             match &next.volume.holder {
                 Holder::Vm { leaving, .. } => {
                     if own.leaving && !leaving {
-                        // The guest keeps it: the VM has it again.
+                        // The guest did not release the volume, so it stays attached.
                         again = true;
                     }
                     for own in after.volumes.iter_mut().filter(|own| own.id == next.id) {
@@ -319,18 +322,22 @@ impl Store {
         Ok(write_set)
     }
 
-    /// What goes into the transaction that frees a VM: its volumes stay, and are free; a disk of its own goes.
+    /// Returns the volume writes for the transaction that releases a VM. Its volumes are detached, and its
+    /// root volume is deleted unless it is protected.
     pub(crate) async fn volumes_freed(&self, vm: &VmRecord, now_ms: i64) -> Result<WriteSet, StoreError> {
         let mut write_set = WriteSet::default();
         for stored in self.volumes_of_vm(vm).await? {
             if stored.value.volume.vm() == Some(vm.id) {
                 let mut volume = stored.value.volume.freed();
-                let own = vm.volumes.iter().any(|own| own.id == stored.value.id && own.own);
-                if own
+                let is_root_disk = vm
+                    .volumes
+                    .iter()
+                    .any(|entry| entry.id == stored.value.id && entry.own);
+                if is_root_disk
                     && !volume.protected
                     && let Ok(dying) = volume.delete()
                 {
-                    // Its node has just said that it is there: it removes the file, too.
+                    // The VM's node has just reported, so it is alive and can also remove the file.
                     volume = dying.keep(vm.placed.node.as_str());
                     volume.trash_item = vm.disks.trash_item.map(|item| item.to_string());
                 } else if volume.needs_keeper() {
@@ -346,8 +353,11 @@ impl Store {
         Ok(write_set)
     }
 
-    /// What goes into the transaction that gives a VM to another node: its volumes in higher epochs. `None`: one of
-    /// them cannot go. That node has `copies` of local volumes, whose originals are destroyed or go into `trash_item`.
+    /// Returns the volume writes for the transaction that moves a VM to another node. Each volume gets a
+    /// higher epoch, which fences the old node. Returns `None` if a volume cannot move.
+    ///
+    /// `copies` lists the local volumes that were copied to the new node. Their originals are destroyed or
+    /// moved into `trash_item`.
     pub(crate) async fn volumes_moved(
         &self,
         vm: &mut VmRecord,
@@ -390,7 +400,8 @@ impl Store {
         Ok(Some(write_set))
     }
 
-    /// A volume in the place of what was read, with its operation.
+    /// Returns the guarded writes that replace a volume's record, notify its keeper and advance its
+    /// operations.
     pub(crate) async fn replacing_volume(
         &self,
         before: &Stored<VolumeRecord>,
@@ -414,7 +425,7 @@ impl Store {
         .await
     }
 
-    /// Takes over what a keeper says. False: it has no such work any more.
+    /// Applies a keeper's report on a volume. Returns false if that work is no longer assigned to the node.
     pub async fn volume_worked(
         &self,
         node: &Name,
@@ -455,7 +466,8 @@ impl Store {
         .await
     }
 
-    /// Nothing of it is left: its record, name, claim and share of the quota go.
+    /// Deletes a volume's record, name and node claim and releases its quota, after its keeper has released
+    /// the file.
     async fn remove_volume(&self, stored: &Stored<VolumeRecord>, now_ms: i64) -> Result<bool, StoreError> {
         let record = &stored.value;
         let quota = self.get::<QuotaRecord>(&keys::quota(record.project_id)).await?;
@@ -501,7 +513,7 @@ impl Store {
         self.change_volume(change).await
     }
 
-    /// The work of a node, and the revision that it is of.
+    /// Returns the revision of the listing and the volumes that `node` has to work on.
     pub async fn volume_work(&self, node: &Name) -> Result<(i64, Vec<VolumeRecord>), StoreError> {
         let listing = self.client().list(keys::volume_work_of(node)).await;
         let listing = listing.map_err(crate::while_doing("listing work on volumes"))?;
@@ -512,7 +524,7 @@ impl Store {
         Ok((listing.revision, found))
     }
 
-    /// The volume that an entry of a node's work is about, if the node is its keeper.
+    /// Returns the volume that a work entry refers to, if `node` is still its keeper.
     pub async fn worked_volume(
         &self,
         kv: &KeyValue,
@@ -527,7 +539,8 @@ impl Store {
         Ok(record.filter(|record| record.volume.keeper() == Some(node.as_str())))
     }
 
-    /// Brings an open operation on a volume to where it stands; true when it was changed.
+    /// Reconciles an open operation with its volume, or times it out. Returns true if the operation was
+    /// changed.
     pub(crate) async fn settle_volume(
         &self,
         open: &Stored<OperationRecord>,

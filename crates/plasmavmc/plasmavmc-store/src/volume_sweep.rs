@@ -1,8 +1,9 @@
-//! What the background reconciler does about volumes: those that nobody works on get a keeper, those whose keeper is
-//! lost another one, and what belongs to no volume goes.
+//! The volume part of the background sweep. It assigns a keeper (the node that works on a detached volume)
+//! where one is missing or unreachable, and deletes keys that belong to no volume.
 //!
-//! A shared volume's keeper may be replaced without proof that it is off: its epoch is lower then, and the note beside
-//! the file keeps it away; while it still holds the file's lock, the new one waits.
+//! A shared volume's keeper may be replaced without proof that it is powered off. The old keeper then has a
+//! lower epoch, and the epoch recorded next to the volume's file locks it out. If it still holds the file's
+//! lock, the new keeper waits.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +19,7 @@ use crate::vm::alloc_op;
 use crate::volume::{VolumeChange, work_of};
 use crate::{Store, StoreError, Stored, decode, encode, keys, unchanged, while_doing};
 
-/// Names and work, read before the volumes.
+/// The volume records that a sweep examines. Name claims and work entries are read before the volumes.
 #[derive(Debug, Default)]
 pub struct VolumeSnapshot {
     names: Vec<(KeyValue, VolumeId)>,
@@ -27,12 +28,13 @@ pub struct VolumeSnapshot {
     pub volumes: Vec<Stored<VolumeRecord>>,
 }
 
-/// True when a node can work on volumes of a class now.
+/// Whether a node can currently work on volumes of `class`.
 pub fn can_keep(node: &NodeSnapshot, class: StorageClass) -> bool {
     node.takes_work() && node.info.value.storage_classes.contains(&class)
 }
 
-/// The node that is to work on a volume: its own, or for a shared one any that can, always the same of the same nodes.
+/// Chooses the node that works on a volume: the node that stores a local volume, or any capable node for a
+/// shared one. The choice is deterministic for a given list of nodes.
 pub fn keeper_for(record: &VolumeRecord, nodes: &[NodeSnapshot]) -> Option<String> {
     if let Some(own) = &record.volume.node {
         return Some(own.clone());
@@ -41,14 +43,14 @@ pub fn keeper_for(record: &VolumeRecord, nodes: &[NodeSnapshot]) -> Option<Strin
         .iter()
         .filter(|node| can_keep(node, record.volume.class))
         .collect();
-    // Of an id made by time, the last bits differ most.
+    // Volume IDs are time-ordered, so their low bits vary the most.
     let number = record.id.as_uuid().as_u128();
     let at = usize::try_from(number % u128::try_from(able.len().max(1)).unwrap_or(1)).unwrap_or(0);
     able.get(at).map(|node| node.name.to_string())
 }
 
 impl Store {
-    /// Names and work first, volumes last.
+    /// Reads the volumes last, so that a name claim or work entry without a volume is certainly a leftover.
     pub(crate) async fn volume_picture(&self) -> Result<VolumeSnapshot, StoreError> {
         let list = async |prefix: &str| {
             let listing = self.client().list(prefix).await;
@@ -73,7 +75,8 @@ impl Store {
         Ok(picture)
     }
 
-    /// Makes everything about volumes agree; how many records were deleted, and how much work was given out.
+    /// Repairs volume records. Returns the number of leftover keys deleted and the number of work assignments
+    /// written.
     pub(crate) async fn sweep_volumes(
         &self,
         picture: &VolumeSnapshot,
@@ -112,6 +115,8 @@ impl Store {
         Ok((leftovers, given))
     }
 
+    /// Assigns or replaces a volume's keeper, or recreates a missing work entry. Returns true if it wrote
+    /// anything.
     async fn keep_volume(
         &self,
         stored: &Stored<VolumeRecord>,
@@ -124,7 +129,7 @@ impl Store {
             let keeper = nodes.iter().find(|node| node.name.as_str() == keeper);
             record.volume.class.is_shared() && keeper.is_none_or(|node| !can_keep(node, record.volume.class))
         });
-        // Of a copy that is not made, only who has its source can be the keeper.
+        // A copy that has not been created yet must be handled by the node that holds its source.
         let follows = match record
             .source
             .as_ref()
@@ -180,7 +185,8 @@ impl Store {
         Ok(self.txn("giving out work on a volume", txn).await?.succeeded)
     }
 
-    /// Corrects a node's volume claims, and returns how many records it rewrote. `None` if the picture is outdated.
+    /// Corrects a node's volume claims and returns the number of records rewritten. Returns `None` if the
+    /// snapshot is outdated.
     pub(crate) async fn trim_volume_claims(
         &self,
         key: &str,
@@ -217,7 +223,8 @@ impl Store {
         for (pool, id, bytes) in &wanted {
             mended.alloc.set_volume(*pool, *id, *bytes);
         }
-        // Whoever creates a volume writes its claim and its record at once: the picture may be of just before.
+        // A volume's claim and record change in one transaction, which may have committed after the sweep
+        // read them. Guard on the volume records as well as on the claims.
         let guards = wanted.iter().map(|(_, id, _)| *id).collect::<BTreeSet<_>>();
         let mut compares: Vec<Compare> = volumes
             .iter()
@@ -241,5 +248,5 @@ impl Store {
     }
 }
 
-/// A transaction has at most 128 of them.
+/// Maximum number of volume guards in one transaction (etcd allows 128 comparisons).
 const MAX_COMPARES: usize = 100;

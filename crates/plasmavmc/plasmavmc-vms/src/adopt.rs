@@ -1,8 +1,8 @@
-//! Turns orphans into ordinary records, each in one transaction.
+//! Adopts orphans: turns each into an ordinary VM or volume record in one transaction.
 //!
-//! An orphan keeps its id, epoch and claims, so its node sees an ordinary change and a running guest is not restarted. One that is
-//! deleted becomes a record of no project that is marked for deletion; from there it goes the way of every deleted VM or volume,
-//! also when its node is down.
+//! An orphan keeps its ID, epoch and claims, so its node sees an ordinary update and does not restart a
+//! running guest. To delete an orphan, it is adopted into a placeholder project and marked for deletion. It
+//! then follows the normal deletion path, even if its node is down.
 
 pub mod from_trash;
 
@@ -30,13 +30,13 @@ use plasmavmc_store::time::now_ms;
 use plasmavmc_store::volume::Born;
 use plasmavmc_store::{Store, Stored, encode, keys, unchanged};
 
-/// An adoption being put together.
+/// Builds the transaction for an adoption.
 pub struct Plan<'a> {
     pub store: &'a Store,
     pub project_id: ProjectId,
     pub project: Name,
     basis: Basis,
-    /// The quota with what has been adopted so far.
+    /// The project's quota, including everything adopted so far.
     pub quota: QuotaRecord,
     pub change: WriteSet,
     pub notes: Vec<String>,
@@ -65,12 +65,12 @@ impl<'a> Plan<'a> {
         })
     }
 
-    /// A plan for orphans that are to be deleted.
+    /// Creates a plan for deleting orphans.
     pub(crate) async fn for_deletion(store: &'a Store) -> Result<Self, ApiError> {
         Self::new(store, NO_PROJECT, default_name("orphans", NO_PROJECT.as_uuid())).await
     }
 
-    /// The transaction, and what people should know about it.
+    /// Returns the transaction's guards and writes, and the notes to show to the user.
     pub fn finish(mut self) -> Result<(WriteSet, Vec<String>), ApiError> {
         let guard = unchanged(&keys::quota(self.project_id), self.basis.quota.revision);
         self.change.guards.push(guard);
@@ -87,7 +87,7 @@ impl<'a> Plan<'a> {
         ApiError::new(ErrorKind::AlreadyExists, message).hint("give it another name with `--name`")
     }
 
-    /// Adopts a volume that is attached to nothing; returns its name.
+    /// Adopts a detached volume and returns its name.
     pub(crate) async fn adopt_volume(
         &mut self,
         orphan: &Stored<OrphanVolume>,
@@ -160,7 +160,7 @@ impl<'a> Plan<'a> {
         Ok(())
     }
 
-    /// Adopts a VM with its volumes; returns its name.
+    /// Adopts a VM with its volumes and returns its name.
     pub(crate) async fn adopt_vm(
         &mut self,
         orphan: &Stored<OrphanVm>,
@@ -209,7 +209,7 @@ impl<'a> Plan<'a> {
         Ok(())
     }
 
-    /// Its volumes stay, as those of every deleted VM do.
+    /// Marks an orphaned VM for deletion. As with any deleted VM, its volumes are kept.
     pub async fn delete_vm(&mut self, orphan: &Stored<OrphanVm>) -> Result<(), ApiError> {
         let mut vm = self.vm_record(&orphan.value);
         vm.desired = Desired::Deleted;
@@ -218,7 +218,7 @@ impl<'a> Plan<'a> {
         vm.volumes.clear();
         vm.security_groups.clear();
         if orphan.value.conflict {
-            // Its release must not free the other VM's address.
+            // Releasing this VM must not free the address that now belongs to another VM.
             vm.placed.address = Ipv4Addr::UNSPECIFIED;
         }
         self.quota.used = self.quota.used.with(vm.resources);
@@ -250,7 +250,8 @@ impl<'a> Plan<'a> {
         Ok(())
     }
 
-    /// Registers an image that is newer than the backup as a private image of the project, so that every server keeps a copy again.
+    /// If the VM's image is newer than the backup, registers it as a private image of the project, so that
+    /// every server keeps a copy again.
     async fn recover_image(&mut self, vm: &mut VmRecord, files: &ImageFiles) -> Result<(), ApiError> {
         let Some(image) = vm.image.clone() else {
             return Ok(());
@@ -262,7 +263,8 @@ impl<'a> Plan<'a> {
         }
         let project = Some(self.project_id);
         let name_is_free = self.store.image_by_name(project, &image.name).await?.is_none();
-        // A boot volume is a copy, which needs no image. Otherwise the node's cache has the file for as long as the VM is there.
+        // A boot volume is a full copy and needs no image. If the image cannot be registered, the node's
+        // cache still keeps its file for as long as the VM is on that node.
         if vm.boot_volume().is_some() || !name_is_free || !files.path(&image.sha256).exists() {
             return Ok(());
         }
@@ -397,7 +399,8 @@ impl<'a> Plan<'a> {
         Ok(())
     }
 
-    /// Whether the VM's network has other orphans that are not of the project that adopts it.
+    /// Whether the VM's network contains other orphans that belong to a different project than the adopting
+    /// one.
     async fn shares_network_with_strangers(&self, vm: &VmRecord) -> Result<bool, ApiError> {
         let orphans = self.store.orphan_vms().await?;
         let mut others = orphans.iter().map(|orphan| &orphan.value.vm);
@@ -410,7 +413,7 @@ impl<'a> Plan<'a> {
         }))
     }
 
-    /// A network card is set up when the guest starts.
+    /// Schedules a restart of the VM, because NICs are configured only when the guest starts.
     fn restart(&mut self, vm: &mut VmRecord, why: &str) {
         if vm.desired == Desired::Running && vm.boot_generation != vm.generation {
             self.notes.push(format!("it is restarted because {why}"));
@@ -418,7 +421,7 @@ impl<'a> Plan<'a> {
         vm.boot_generation = vm.generation;
     }
 
-    /// Groups whose rules are lost come back without any: the VM must not end up more open than it was.
+    /// Recreates missing security groups without rules, so that the VM is never more exposed than it was.
     pub(crate) async fn join_security_groups(&mut self, vm: &VmRecord) -> Result<(), ApiError> {
         for name in &vm.security_groups {
             let key = keys::security_group(self.project_id, name);
@@ -440,7 +443,7 @@ impl<'a> Plan<'a> {
         Ok(())
     }
 
-    /// Keeps the VM's address unless another VM has it.
+    /// Claims the VM's address, or a new one if another VM now holds it.
     pub(crate) async fn claim_address(
         &mut self,
         vm: &mut VmRecord,
@@ -485,10 +488,13 @@ impl<'a> Plan<'a> {
         Ok(())
     }
 
-    /// Gives the VM a volume that its node has attached: an orphan too, or a free volume of the project. `None`: it is detached.
+    /// Attaches a volume that the node reported for the VM. It must be an orphan too, or a detached volume of
+    /// the project. Otherwise this returns `None` and the VM loses the volume, or fails if it is the boot
+    /// volume.
     pub async fn attach(&mut self, vm: &VmRecord, held: &VmVolume) -> Result<Option<VmVolume>, ApiError> {
         let attached = |mut record: VolumeRecord| {
-            // The node has it open in this epoch; a later one is above any that another node can have used.
+            // Keep the epoch in which the node has the volume open. If the record's epoch is later, go one
+            // higher, above any epoch that another node can have used.
             record.volume.epoch = held
                 .epoch
                 .max(record.volume.epoch + u64::from(record.volume.epoch > held.epoch));

@@ -1,4 +1,4 @@
-//! Inserting and ejecting CDs. The VM's node follows the record, while the guest runs.
+//! Inserting and ejecting CDs. The VM's node applies the change while the guest is running.
 
 use hearth_service::error::ApiError;
 use plasmavmc_client::hardware::{ImageKind, MAX_CDROM_DRIVES};
@@ -13,14 +13,14 @@ use crate::create::usable_image;
 use crate::vm::invalid;
 use crate::{App, Scope, update};
 
-/// The image of that name, if it is a CD.
+/// Looks up an image by name and checks that it is an ISO image.
 pub(crate) async fn usable_iso(
     app: &App,
     scope: &Scope<'_>,
     name: &str,
 ) -> Result<Stored<ImageRecord>, ApiError> {
     let image = usable_image(scope, name).await?;
-    // Earlier releases recorded no kind.
+    // Earlier releases recorded no kind, so inspect the file too.
     if image.value.kind == ImageKind::Disk
         && !plasmavmc_image::is_iso_file(&app.images().path(&image.value.sha256))
     {
@@ -33,7 +33,7 @@ pub(crate) async fn usable_iso(
     Ok(image)
 }
 
-/// The image of that name, unless it is a CD that cannot boot as a disk.
+/// Looks up an image by name and rejects an ISO image that cannot boot as a disk.
 pub(crate) async fn usable_disk(scope: &Scope<'_>, name: &str) -> Result<Stored<ImageRecord>, ApiError> {
     let image = usable_image(scope, name).await?;
     if image.value.kind == ImageKind::Iso {
@@ -61,7 +61,7 @@ pub fn parse_drive(drive: &str) -> Result<u8, ApiError> {
     })
 }
 
-/// Puts an image into a drive, or with `None` empties it.
+/// Plans inserting an image into a drive, or ejecting it if `image` is `None`.
 pub async fn plan(
     cx: &Context<'_>,
     before: &VmView,
@@ -86,7 +86,7 @@ pub async fn plan(
     let (record, mut write_set) = update::prepare(app, scope, before, record).await?;
     write_set.guards.extend(guard);
     let mut planned = update::planned(cx, before, record, write_set)?;
-    // A restore keeps the VM's CDs.
+    // A restore does not touch the VM's CDs, so they may be changed while one is in progress.
     if before.record.value.hold.is_some() {
         planned.activity = Activity::Metadata;
     }

@@ -1,4 +1,5 @@
-//! Linked clones: one transaction creates the VM and its volumes on the source's node, and marks the source as being cloned.
+//! Linked clones. One transaction creates the clone and its volumes on the source VM's node, and marks the
+//! source as being cloned.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +26,7 @@ use crate::{Scope, nic, snapshot, wire};
 
 pub async fn plan(cx: &Context<'_>, before: &VmView, request: &VmClone) -> Result<Planned, ApiError> {
     let (clone, volumes) = describe(cx, before, request).await?;
-    // A volume that is being detached may still be there when a queued clone runs.
+    // A volume that is being detached may still be attached when a queued clone runs.
     let has_volumes = !volumes.is_empty() || before.record.value.volumes.iter().any(|volume| volume.leaving);
     if let Some(caller) = cx.caller.filter(|_| has_volumes) {
         cx.app
@@ -34,7 +35,7 @@ pub async fn plan(cx: &Context<'_>, before: &VmView, request: &VmClone) -> Resul
     Box::pin(place(cx, &before.record, (clone, volumes))).await
 }
 
-/// The records of the clone, still with its source's address, and of its volumes.
+/// Builds the records of the clone and its volumes. The clone still has its source's address.
 async fn describe(
     cx: &Context<'_>,
     view: &VmView,
@@ -60,13 +61,14 @@ async fn describe(
     config.ha = source.ha;
     config.restart = Some(source.restart);
     config.settings.deletion_protection = false;
-    // It starts on its source's node, which anti-affinity would forbid.
+    // The clone starts on its source's node, which anti-affinity would forbid.
     config.groups.clear();
-    // Its source has them.
+    // The passthrough devices stay with the source.
     config.settings.devices.clear();
-    // Stored keys and user data are not checked again, because older servers accepted more.
+    // Stored SSH keys and user data are not validated again, because older servers were more permissive.
     let mut raw = raw_request(&config, 0);
-    (raw.ssh_keys, raw.user_data) = Default::default();
+    raw.ssh_keys = Default::default();
+    raw.user_data = Default::default();
     let valid = plasmavmc_core::validate(&raw, &app.config().limits()).map_err(|error| refused(&error))?;
     let placed = Placed {
         epoch: 1,
@@ -90,7 +92,8 @@ async fn describe(
     for original in source.volumes.iter().filter(included) {
         let volume = cloned_volume(scope, &clone, original).await?;
         let mut attached = volume.of_vm(clone.generation, false);
-        // Never made from the image: an empty disk would hide that the clone failed.
+        // Clear the image, so that the node never creates the volume from it. A fresh disk would hide a
+        // failed clone.
         attached.boot = original.boot;
         attached.own = original.boot;
         attached.image = None;
@@ -153,7 +156,7 @@ async fn cloned_volume(
     })
 }
 
-/// Claims quota, room and an address.
+/// Claims quota, node capacity and addresses for the clone.
 async fn place(
     cx: &Context<'_>,
     source: &Stored<VmRecord>,

@@ -1,4 +1,4 @@
-//! The creation of a VM: validation, placement, one transaction.
+//! Creates a VM: validates the request, chooses a node, and commits everything in one transaction.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -34,10 +34,10 @@ use crate::root::Root;
 use crate::vm::invalid;
 use crate::{App, Scope, devices, operation, settings, wire};
 
-/// Most members of a group: its record is written with each of them.
+/// Maximum size of a placement group. Its record lists every member and is rewritten for each new one.
 const MAX_MEMBERS: usize = 1000;
 
-/// A refusal of the user's input.
+/// Converts a validation error into an `InvalidArgument` error.
 pub fn refused(error: &impl Explain) -> ApiError {
     explained(ErrorKind::InvalidArgument, error)
 }
@@ -48,7 +48,8 @@ pub(crate) fn explained(kind: ErrorKind, error: &impl Explain) -> ApiError {
     explanation.hint.into_iter().fold(refusal, ApiError::hint)
 }
 
-/// Creates a VM: everything it needs is claimed in one transaction, then its node is told.
+/// Creates a VM. Everything that it needs is claimed in one transaction, after which its node receives the
+/// assignment.
 pub async fn create(
     app: &App,
     ctx: &OpContext,
@@ -67,15 +68,15 @@ pub async fn create(
     place(app, ctx, &scope, request, &once, &Extension::default()).await
 }
 
-/// The request's audit record. In the creation's transaction it costs no write of its own.
+/// Returns the request's audit record. Writing it in the creation's transaction saves a separate write.
 fn audit_record() -> Option<PendingRecord> {
     hearth_api::audit::in_transaction("create_vm", axum::http::StatusCode::ACCEPTED)
 }
 
-/// Edits a new VM's record, and returns what else goes into its transaction.
+/// A hook that edits a new VM's record and returns additional writes for its transaction.
 pub type Complete<'a> = &'a (dyn Fn(&mut VmRecord) -> Result<WriteSet, ApiError> + Sync);
 
-/// What a caller adds to the creation of a VM.
+/// Additional requirements and writes that a caller contributes to the creation of a VM.
 #[derive(Default)]
 pub struct Extension<'a> {
     /// Node features that only this placement needs.
@@ -93,7 +94,7 @@ impl Extension<'_> {
     }
 }
 
-/// Validates and places a VM that the caller may create.
+/// Validates and places a VM. The caller has already checked the permission to create it.
 pub async fn place(
     app: &App,
     ctx: &OpContext,
@@ -118,6 +119,8 @@ pub async fn place(
             ctx,
             id: VmId::from_uuid(uuid::Uuid::now_v7()),
         };
+        // Without contention, create the VM directly. Otherwise join a batch, or wait for the lock if that is
+        // not possible.
         if let Some(_turn) = app.project_locks().try_take(scope.project.id) {
             return placing.run(root).await;
         }
@@ -141,12 +144,12 @@ pub async fn place(
         }
         done => return done,
     };
-    // The same request may have come before, over a connection that broke, and have taken the very last of the room, the
-    // name or the volume while this one waited.
+    // An earlier copy of this request, whose connection broke, may have taken the last capacity, the name or
+    // the volume while this one waited. Replay its response in that case.
     once.earlier().await?.ok_or(refused)
 }
 
-/// A creation on its way into the store.
+/// A validated creation request that is being placed.
 struct Placing<'a> {
     app: &'a App,
     scope: &'a Scope<'a>,
@@ -159,7 +162,8 @@ struct Placing<'a> {
 }
 
 impl Placing<'_> {
-    /// The VM for a batch. `None` if it needs more than a node and an address, or if [`Self::run`] would refuse it.
+    /// Prepares the VM for a batch. Returns `None` if it needs more than a node and an address, or if
+    /// [`Self::run`] would reject it.
     async fn prepare(&self, root: &Root) -> Option<Prepared> {
         let app = self.app;
         let scope = self.scope;
@@ -179,7 +183,7 @@ impl Placing<'_> {
         let nics = Draft::of_vm(app, scope, request).await.ok()?;
         let mut wanted = root.placement(ungrouped(request, self.valid, root.image.as_ref()));
         wanted.features.extend(nics.features());
-        // The address depends on the node's network mode, so the batch must choose a node with the same.
+        // The address depends on the node's network mode, so the batch must choose a node with the same mode.
         let (decision, node) = app.nodes().decide(&wanted, Pick::Near, rand::random()).ok()?;
         wanted.network_mode = Some(decision.network_mode);
         let mut vm = self.record(root.image.as_ref(), &node.name, decision.network_mode);
@@ -195,7 +199,7 @@ impl Placing<'_> {
         })
     }
 
-    /// Decides and writes, again and again while others are faster.
+    /// Chooses a node and commits the creation, retrying when a concurrent change causes a conflict.
     async fn run(&self, mut root: Root) -> Result<VmDetails, ApiError> {
         let app = self.app;
         let scope = self.scope;
@@ -221,7 +225,8 @@ impl Placing<'_> {
             })?;
             let mut nics = Draft::of_vm(app, scope, self.request).await?;
             if let Some(identity) = self.extension.identity {
-                // After the quota was read, which guards against another restore in the project.
+                // Check this after reading the quota, whose guard then excludes a concurrent restore in the
+                // same project.
                 if plasmavmc_store::identity::is_in_use(scope.store, identity.uuid).await? {
                     return Err(ApiError::new(
                         ErrorKind::Unavailable,
@@ -246,7 +251,8 @@ impl Placing<'_> {
             }
             let inventory = devices::admit(scope, &[], &self.request.settings.devices).await?;
             wanted.excluded = inventory.excluded(&self.request.settings.devices);
-            // Who has lost a race does not run for the same node again.
+            // After a conflict, choose among more nodes, so that competing requests are less likely to
+            // collide again.
             let pick = if attempt == 0 { Pick::Near } else { Pick::Best };
             let (decision, node) = self.decide(&wanted, pick).await?;
             let mut vm = self.record(root.image.as_ref(), &node.name, decision.network_mode);
@@ -325,7 +331,8 @@ impl Placing<'_> {
         Err(ApiError::new(ErrorKind::Unavailable, "too many VMs are being placed at once").hint("try again"))
     }
 
-    /// Chooses a node. A refusal is decided on a picture that misses nothing.
+    /// Chooses a node. The node cache is refreshed before a request is rejected, so that stale data cannot
+    /// cause a rejection.
     async fn decide(&self, wanted: &Placement, pick: Pick) -> Result<(Decision, NodeSnapshot), ApiError> {
         let nodes = self.app.nodes();
         if let Ok(found) = nodes.decide(wanted, pick, rand::random()) {
@@ -338,7 +345,7 @@ impl Placing<'_> {
             let mut error = ApiError::new(ErrorKind::ResourceExhausted, none.to_string());
             let remedy = if is_hopeless && !none.rejected.is_empty() {
                 error.reason = Some(hearth_types::ErrorReason::ExceedsEveryNode);
-                // The Terraform provider of release 42771329 looks for the last words.
+                // The Terraform provider of release 42771329 matches on the end of this text.
                 "change the VM or add a node, because no deletion would help"
             } else {
                 "request less, delete unused resources or add a node"
@@ -368,7 +375,7 @@ pub(crate) fn note_created(app: &App, vm: &VmRecord) {
     tracing::info!(vm = %vm.id, name = %vm.name, node = %vm.placed.node, address = %vm.placed.address, "VM placed");
 }
 
-/// The request, checked.
+/// Validates a creation request.
 pub(crate) fn validated(app: &App, request: &VmConfig, root: &Root) -> Result<VmRequest, ApiError> {
     let restart = request.restart.unwrap_or_default();
     check_restart_policy(request.ha, restart)?;
@@ -388,7 +395,7 @@ pub(crate) fn check_restart_policy(ha: bool, restart: RestartPolicy) -> Result<(
     Ok(())
 }
 
-/// What is asked of the scheduler.
+/// Builds the scheduler's placement request, including the VM's placement groups.
 pub(crate) fn wishes(
     scope: &Scope<'_>,
     request: &VmConfig,
@@ -424,7 +431,8 @@ fn ungrouped(request: &VmConfig, valid: &VmRequest, image: Option<&ImageUse>) ->
     placement
 }
 
-/// An address of a project's network, or of the one that all projects share on such nodes.
+/// Chooses a free address in the given project network or, if there is none, in the shared network for
+/// `mode`.
 pub(crate) fn choose_address(
     app: &App,
     own: Option<Network>,
@@ -449,8 +457,8 @@ pub(crate) fn name_taken(name: &Name, project: &Name, holder: VmId) -> ApiError 
     ApiError::new(ErrorKind::AlreadyExists, message).hint("choose another name, or delete that VM first")
 }
 
-/// The VM of this key and request, if a server of before there were records of all requests has made it. Such a key
-/// lives as long as its VM.
+/// Returns the VM that an older server created for this idempotency key and request. Those servers predate
+/// the general idempotency records, and their keys live as long as the VM.
 async fn created_by_an_older_server(
     app: &App,
     scope: &Scope<'_>,
@@ -569,7 +577,8 @@ pub(crate) fn new_record(
     }
 }
 
-/// Ends work that its caller does not wait for any more. Nothing is half-made then: every change is one transaction.
+/// Cancels `work` at the request's deadline. This leaves no partial state, because every change is one
+/// transaction.
 async fn in_time<T>(ctx: &OpContext, work: impl Future<Output = Result<T, ApiError>>) -> Result<T, ApiError> {
     tokio::time::timeout_at(ctx.deadline().into(), work)
         .await
@@ -580,7 +589,7 @@ async fn in_time<T>(ctx: &OpContext, work: impl Future<Output = Result<T, ApiErr
         })
 }
 
-/// Whether a reason against a node remains when all other VMs and volumes are gone.
+/// Whether a node would be rejected for this reason even if it had no other VMs or volumes.
 fn holds_on_empty_node(why: &WhyNot) -> bool {
     match why {
         WhyNot::Vcpus { need, room, .. } => need > room,

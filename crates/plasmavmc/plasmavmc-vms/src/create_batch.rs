@@ -1,8 +1,11 @@
 //! Group commit for VM creations.
 //!
-//! Every creation writes its project's quota, so they cannot run side by side. One that would have to wait for its turn is
-//! prepared meanwhile and queued; one task for each project then admits, places and writes what is queued in one transaction.
-//! A batch refuses nothing: a VM that does not fit into it goes back to its request, which tries alone and reports why.
+//! Every creation writes its project's quota, so creations in one project cannot commit concurrently. A
+//! creation that would have to wait for the project's lock is prepared and queued instead. One task per
+//! project then checks the quota, places the queued VMs and writes them in one transaction.
+//!
+//! A batch never rejects a VM. One that does not fit is returned to its request, which retries on its own and
+//! reports the reason.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -23,17 +26,17 @@ use tokio::sync::oneshot;
 use crate::idempotency::Keyed;
 use crate::{App, wire};
 
-/// Attempts at a batch before its VMs go back to their requests.
+/// Maximum number of attempts to commit a batch before its VMs are returned to their requests.
 const MAX_ATTEMPTS: usize = 8;
 /// Larger records are not batched: a full batch, with the stored responses, must fit into one request to Chainfire.
 const MAX_RECORD_BYTES: usize = 32 << 10;
 
-/// A VM that lacks only its node. It is in no placement group and has no volume.
+/// A VM that is ready to be created once a node is chosen. It has no placement group and no volume.
 #[derive(Debug)]
 pub struct Prepared {
     pub vm: VmRecord,
     pub wanted: Placement,
-    /// Must write no key that another VM's may write.
+    /// Must not write a key that the write set of another VM in the batch may also write.
     pub write_set: WriteSet,
     pub request: Option<Keyed>,
     pub audit: Option<PendingRecord>,
@@ -54,7 +57,7 @@ impl Prepared {
     }
 }
 
-/// `None`: nothing was written; create it alone.
+/// `Ok(None)` means that nothing was written and the request must create the VM on its own.
 type Outcome = Result<Option<VmDetails>, ApiError>;
 
 #[derive(Debug)]
@@ -65,12 +68,12 @@ struct Queued {
 
 impl Queued {
     fn finish(self, outcome: Outcome) {
-        // Its request may have timed out.
+        // The request may have timed out and dropped the receiver.
         let _ = self.outcome.send(outcome);
     }
 }
 
-/// The queues of the projects whose task runs.
+/// The queued creations by project. A project has an entry exactly while its batch task runs.
 #[derive(Debug, Default)]
 pub struct Queues(Mutex<HashMap<ProjectId, VecDeque<Queued>>>);
 
@@ -79,7 +82,7 @@ impl Queues {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The next batch; `None` when the queue is empty, which ends it.
+    /// Takes the next batch. If the queue is empty, removes it and returns `None`, which ends the batch task.
     fn take(&self, project: ProjectId) -> Option<Vec<Queued>> {
         let mut queues = self.lock();
         let queue = queues.get_mut(&project)?;
@@ -104,7 +107,7 @@ impl Queues {
     }
 }
 
-/// Creates a VM together with the others that wait in its project.
+/// Creates a VM in one transaction with the other VMs queued in its project.
 pub async fn create(app: &App, store: &Store, prepared: Prepared) -> Outcome {
     let bytes = serde_json::to_vec(&prepared.vm).map_or(usize::MAX, |record| record.len());
     if bytes > MAX_RECORD_BYTES || prepared.ops() > MAX_OPS {
@@ -120,7 +123,8 @@ pub async fn create(app: &App, store: &Store, prepared: Prepared) -> Outcome {
         is_first
     };
     if is_first {
-        // Not in the request's own task: a client that hangs up must not abandon the others' transaction.
+        // Use a separate task, so that a client that disconnects cannot cancel the transaction of the other
+        // requests.
         let own = app.clone();
         let store = store.clone();
         app.tasks().spawn("VM creations", Kind::Background, async move {
@@ -156,13 +160,15 @@ async fn commit(app: &App, store: &Store, project: ProjectId, mut batch: Vec<Que
     hand_back(&mut batch, |_| true);
 }
 
+/// Removes the VMs that match the predicate from the batch, and tells their requests to create them on their
+/// own.
 fn hand_back(batch: &mut Vec<Queued>, mut which: impl FnMut(&mut Prepared) -> bool) {
     for queued in batch.extract_if(.., |queued| which(&mut queued.prepared)) {
         queued.finish(Ok(None));
     }
 }
 
-/// Leaves in `batch` the VMs that are worth another attempt.
+/// Tries to commit the batch once. The VMs that should be retried remain in `batch`.
 async fn attempt(
     app: &App,
     store: &Store,

@@ -1,4 +1,5 @@
-//! Device mappings. Cluster administrators manage them; a project sees those that are offered to it, without the hosts' details.
+//! Device mappings. Cluster administrators manage them. A project sees those that are offered to it, without
+//! host details.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +16,7 @@ use crate::idempotency::{IdempotencyKey, Once};
 use crate::jobs::precondition;
 use crate::vm::invalid;
 
-/// All mappings are one record, and one page.
+/// All mappings are stored in one record and listed in one page.
 const MAX_MAPPINGS: usize = 100;
 const MAX_DEVICES: usize = 1024;
 const MAX_PROJECTS: usize = 128;
@@ -101,9 +102,10 @@ pub async fn list_in_project(
         .iter()
         .filter(|(_, mapping)| mapping.is_offered_to(scope.project.id));
     let summary = |(name, mapping): (&String, _)| {
-        let mut shown = shown(app, &inventory, name, mapping);
-        (shown.config, shown.states) = Default::default();
-        shown
+        let mut response = shown(app, &inventory, name, mapping);
+        response.config = Default::default();
+        response.states = Default::default();
+        response
     };
     Ok(offered.map(summary).collect())
 }
@@ -116,7 +118,7 @@ pub async fn get(app: &App, ctx: &OpContext, name: &str) -> Result<DeviceMapping
         .ok_or_else(|| missing(name))
 }
 
-/// Creates a mapping, or replaces the settings of one.
+/// Creates a mapping, or replaces the settings of an existing one.
 #[hearth_service::boxed]
 pub async fn set(
     app: &App,
@@ -177,7 +179,8 @@ pub async fn delete(app: &App, ctx: &OpContext, name: &str, key: &IdempotencyKey
     .await
 }
 
-/// `inventory` has only the other mappings.
+/// Validates `config` and builds the mapping. `inventory` must contain only the other mappings; `before`
+/// holds this mapping's previous devices.
 fn validated(
     app: &App,
     inventory: &Inventory,
@@ -211,7 +214,8 @@ fn validated(
     }
     for entry in &config.devices {
         let node = parse_name(&entry.node)?;
-        // A device that stays is not checked again: it may be unplugged, and another at its address must not take its place.
+        // A device that is already in the mapping is not checked again. It may be unplugged, and another
+        // device at its address must not replace it.
         let kept = before
             .iter()
             .find(|old| old.node == node && old.functions.keys().eq(BTreeSet::from_iter(&entry.addresses)));
@@ -261,7 +265,7 @@ fn validated(
     })
 }
 
-/// A change must not leave a VM with a device that it could no longer get.
+/// Rejects a change that would leave a VM with a device that the mapping no longer offers to it.
 fn check_users(inventory: &Inventory, name: &str, after: Option<&Mapping>) -> Result<(), ApiError> {
     let is_affected = |vm: &&VmRecord| {
         let keeps = |device: &Device| {

@@ -1,4 +1,5 @@
-//! A VM's request for passthrough devices: its project's access and quota, and its claims.
+//! Checks a VM's request for passthrough devices against its project's access and quota, and claims the
+//! devices.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
@@ -10,7 +11,8 @@ use plasmavmc_store::requests::WriteSet;
 use crate::Scope;
 use crate::vm::invalid;
 
-/// Checks that a VM of the project may have `after` in place of `before`.
+/// Checks that all device mappings in `after` are offered to the project. Returns the inventory for the
+/// mappings in `before` and `after`.
 pub(crate) async fn admit(
     scope: &Scope<'_>,
     before: &[String],
@@ -34,7 +36,8 @@ pub(crate) async fn admit(
     Ok(inventory)
 }
 
-/// Claims the VM's devices on its own node. A device that a guest has not released yet counts against the quota.
+/// Claims the VM's devices on its current node. A device that a guest has not released yet counts against the
+/// quota.
 pub(crate) async fn claim_here(
     scope: &Scope<'_>,
     inventory: &Inventory,
@@ -77,7 +80,8 @@ pub(crate) fn claim(inventory: &Inventory, vm: &mut VmRecord, node: &Name) -> Re
     })
 }
 
-/// The claims of a changed VM. They are also renewed if they are missing, as after a restore onto other nodes.
+/// Updates the device claims of a changed VM. Missing claims are renewed too, for example after a restore
+/// onto other nodes.
 #[hearth_service::boxed]
 pub(crate) async fn update(
     scope: &Scope<'_>,

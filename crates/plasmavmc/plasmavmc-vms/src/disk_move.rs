@@ -1,4 +1,5 @@
-//! Moving a volume or a root disk to another pool, class or node: on request, or to the VM that it is being attached to.
+//! Moves a volume or a root disk to another pool, class or node, either on request or because the volume is
+//! being attached to a VM on another node.
 
 use std::time::Duration;
 
@@ -32,7 +33,7 @@ use crate::{operation, pools};
 
 const POLL: Duration = Duration::from_millis(200);
 
-/// The disk that is to move.
+/// The disk to move.
 struct Disk<'a> {
     /// `None` for a root disk in its VM's directory. `record` then describes it as a volume.
     stored: Option<&'a Stored<VolumeRecord>>,
@@ -60,7 +61,7 @@ pub async fn plan_volume(
             record.volume.node = moving.to.node;
             record.volume.pool = moving.to.pool;
         }
-        // It is there already, so there is nothing to wait for.
+        // The volume is already at the destination, so there is no operation to wait for.
         None => record.operation = None,
     }
     Ok(Planned {
@@ -92,7 +93,7 @@ pub async fn plan_root(cx: &Context<'_>, view: &VmView, request: &DiskMove) -> R
     }
     .plan(cx, request)
     .await?;
-    // The operation belongs to the volume, and only the response names it as the VM's.
+    // The operation belongs to the volume. Only the response presents it as the VM's.
     let record = planned.volume.as_ref().unwrap_or(&record);
     let operation = record.operation.filter(|_| record.volume.moving.is_some());
     Ok(Planned {
@@ -170,7 +171,7 @@ fn ready_node<'a>(
 }
 
 impl Disk<'_> {
-    /// Where it goes, and the node that reads it.
+    /// Returns the destination and the name of the node that sends the data.
     fn route(
         &self,
         cx: &Context<'_>,
@@ -301,7 +302,7 @@ impl Disk<'_> {
             volume.pool = to.pool.clone();
             quota = Some(admitted(cx.scope, 1, volume.size_bytes).await?);
         } else if self.vm.is_none() {
-            // No two nodes open a shared volume in one epoch.
+            // Two nodes must never open a shared volume in the same epoch.
             volume.holder = Holder::Nobody;
             volume.epoch = volume.epoch + u64::from(volume.class.is_shared());
         }
@@ -353,14 +354,15 @@ impl Disk<'_> {
     }
 }
 
-/// The node of the subject's VM, if its volume is detached and local to another.
+/// Returns the node of the subject's VM if the subject's volume is detached and stored locally on another
+/// node.
 pub(crate) fn needed_on(subject: &Subject) -> Option<&Name> {
     let volume = &subject.volume.as_ref()?.value.volume;
     let node = &subject.vm.as_ref()?.record.value.placed.node;
     (volume.vm().is_none() && volume.node.as_deref()? != node.as_str()).then_some(node)
 }
 
-/// The move of a detached volume to `node`: into the pool of the same name, or else the default one.
+/// Plans the move of a detached volume to `node`, into the pool of the same name or else the default pool.
 pub(crate) async fn plan_to_node(
     cx: &Context<'_>,
     stored: &Stored<VolumeRecord>,
@@ -391,7 +393,7 @@ pub(crate) async fn plan_to_node(
     .await
 }
 
-/// The first part of a queued attachment: moves the volume to the VM's node.
+/// Moves the volume to the VM's node, as the first step of a queued attachment.
 #[hearth_service::boxed]
 pub(crate) async fn bring_to_vm(job: &Job, cx: &Context<'_>, ids: SubjectIds) -> Result<(), ApiError> {
     let store = job.store();

@@ -1,5 +1,6 @@
-//! Drains: a job migrates the VMs of a draining node, a few at a time. After a node's maintenance, a task of the leader brings
-//! them back. A VM that cannot move now is tried again, so capacity that comes later is used.
+//! Node drains. A job migrates the VMs off a draining node, a few at a time. After the node's maintenance, a
+//! task on the leader migrates them back. A VM that cannot move yet is retried, so capacity that becomes
+//! available later is used.
 
 use std::time::Duration;
 
@@ -22,12 +23,12 @@ use crate::jobs::{Job, cluster, new_job, precondition};
 use crate::migrate::Migrator;
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// VMs of one node that are on their way at once: they share its network.
+/// Maximum number of concurrent migrations per node. They share the node's network bandwidth.
 const AT_ONCE: usize = 2;
-/// Pause after a migration of a VM that has failed.
+/// Delay before a VM's failed migration is retried.
 const PAUSE_MS: i64 = 30_000;
 
-/// Who requests the migrations.
+/// The name recorded as the requester of these migrations.
 pub(crate) const ACTOR: &str = "drain";
 
 fn migrator(app: &App) -> Migrator<'_> {
@@ -52,7 +53,8 @@ pub fn task(app: &App, term: &Term) -> BackgroundTask {
 
 async fn pass(app: &App, leader: &Compare) -> PassResult {
     let store = app.store();
-    // An older server began the drain, or a VM has arrived since the node was empty.
+    // Queue a job for a draining node that has VMs but no job. This happens if an older server started the
+    // drain, or a VM arrived after the node was emptied.
     for node in app.nodes().draining() {
         let mut change = begin(store, &node.name, ACTOR).await?;
         if !change.writes.is_empty() && !store.vms_on(&node.name).await?.is_empty() {
@@ -70,7 +72,7 @@ async fn pass(app: &App, leader: &Compare) -> PassResult {
     result
 }
 
-/// The writes that queue a node's drain, unless it has one.
+/// Returns the writes that queue a drain job for a node. They are empty if it already has one.
 pub async fn begin(store: &Store, node: &Name, who: &str) -> Result<WriteSet, ApiError> {
     let task = Task::Drain { node: node.clone() };
     let jobs = store.jobs(Some(CLUSTER)).await?;
@@ -85,7 +87,7 @@ pub async fn begin(store: &Store, node: &Name, who: &str) -> Result<WriteSet, Ap
     Ok(change)
 }
 
-/// The writes that stop draining a node, which stays cordoned.
+/// Returns the writes that stop draining a node. The node stays cordoned.
 pub async fn stop(store: &Store, node: &Name) -> Result<WriteSet, ApiError> {
     let key = keys::node_info(node);
     let mut change = WriteSet::default();
@@ -97,7 +99,7 @@ pub async fn stop(store: &Store, node: &Name) -> Result<WriteSet, ApiError> {
     Ok(change)
 }
 
-/// The job. It lasts until the node is empty.
+/// Runs a drain job until the node is empty.
 #[hearth_service::boxed]
 pub async fn run(job: &Job, name: &Name) -> Result<String, ApiError> {
     let mover = migrator(&job.app);
@@ -147,7 +149,8 @@ pub async fn run(job: &Job, name: &Name) -> Result<String, ApiError> {
     }
 }
 
-/// Migrates VMs back to a node whose maintenance is over, and forgets those that are back or cannot return.
+/// Migrates VMs back to a node whose maintenance is over. VMs that have returned or cannot return are removed
+/// from the maintenance record.
 async fn end_maintenance(
     mover: &Migrator<'_>,
     name: &Name,
@@ -185,7 +188,7 @@ async fn end_maintenance(
     Ok(())
 }
 
-/// Whether the VM is still on its way to `home`.
+/// Starts migrating a VM back to `home` if it can. Returns whether its return is still pending.
 async fn bring_back(
     mover: &Migrator<'_>,
     view: &VmView,
@@ -213,7 +216,8 @@ async fn bring_back(
     Ok(false)
 }
 
-/// A VM that is being started or stopped moves afterwards, so that nobody's request is cut short.
+/// Whether a VM is steadily running or stopped, with no open operation. A VM that is starting or stopping is
+/// moved afterwards, so that the migration does not interrupt a user's request.
 async fn is_settled(store: &Store, view: &VmView) -> Result<bool, ApiError> {
     let vm = &view.record.value;
     let runs = view.phase() == Phase::Running && vm.desired == Desired::Running;

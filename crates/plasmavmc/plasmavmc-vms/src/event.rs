@@ -1,7 +1,8 @@
-//! What happens in a project, as it happens.
+//! Streams the changes to a project's VMs and operations.
 //!
-//! Level-triggered: an event carries a VM or an operation as it is when it is told, which is at least as new as the change. What
-//! changes several times in a moment may be told once.
+//! Events are level-triggered: each carries the state of a VM or operation at the time it is sent, which is
+//! at least as new as the change that caused it. Several changes in quick succession may produce a single
+//! event.
 
 use std::time::Duration;
 
@@ -18,20 +19,22 @@ use tokio::sync::mpsc;
 use crate::vm::invalid;
 use crate::{App, wire};
 
-/// Streams of events at once.
+/// Maximum number of concurrent event streams per server.
 pub(crate) const MAX_FOLLOWERS: usize = 1000;
-/// A stream ends after this, and whoever comes again is asked again who he is.
+/// A stream is closed after this long, so that the client is authenticated again when it reconnects.
 const MAX_LENGTH: Duration = Duration::from_secs(600);
-/// Batches of events that wait to be read. The stream of a slower reader ends, and he goes on after the last id.
+/// Maximum number of batches buffered per stream. A slower client's stream is closed, and the client resumes
+/// from the last event ID.
 const MAX_WAITING: usize = 32;
 
-/// An event, and where to go on after it. Of what has come together only the last one says that.
+/// An event and the position from which to resume after it. Only the last item of a batch has a position.
 #[derive(Debug, Default)]
 pub struct Told {
     pub event: Option<Event>,
     pub position: Option<i64>,
 }
 
+/// Turns a project's change log into batches of events.
 struct Follower {
     store: Store,
     project: (ProjectId, Name),
@@ -39,10 +42,10 @@ struct Follower {
     changes: Changes,
 }
 
-/// What has come together.
+/// The events caused by one change.
 type Batch = Result<Vec<Told>, StoreError>;
 
-/// The events of a project: after a position, or from now on.
+/// Streams a project's events, starting after the event ID `after` or else from now.
 pub async fn follow(
     app: &App,
     ctx: &OpContext,
@@ -58,10 +61,11 @@ pub async fn follow(
         ApiError::new(ErrorKind::ResourceExhausted, message).hint("use another server or try again later")
     })?;
     let (now, last) = scope.store.revision(scope.project.id).await?;
-    // A position that is still to come is one of another store.
+    // A position in the future must come from another Chainfire cluster, so the client has to reset.
     let known = after.filter(|after| (0..=now).contains(after));
     let event = (after != known).then_some(Event::Reset);
-    // Nothing has happened since: it goes on from now, even if the store has forgotten that time.
+    // If nothing has changed since that position, start from now. This works even if Chainfire has compacted
+    // that revision.
     let known = known.filter(|known| *known < last);
     let begin = Told {
         event,
@@ -73,8 +77,8 @@ pub async fn follow(
         domain: app.config().domain.clone(),
         changes: scope.store.changes(scope.project.id, known.unwrap_or(now)),
     };
-    // Changes are taken from the store at once, however slow the reader is: what waits there would take the room of all answers
-    // on the server's one connection to it.
+    // Read changes from Chainfire immediately, however slow the client is. Unread changes would fill the
+    // server's single connection to Chainfire and block all other responses.
     let (tell, told) = mpsc::channel(MAX_WAITING);
     let tasks = app.tasks().clone();
     app.tasks()
@@ -87,7 +91,7 @@ pub async fn follow(
             }
             Ok(())
         });
-    // What waits takes room, too, so the place is held until it is read.
+    // Buffered batches use memory too, so the permit is held until they have been read.
     let batches = stream::unfold((told, permit), |(mut told, permit)| async move {
         let batch: Batch = told.recv().await?;
         Some((batch, (told, permit)))
@@ -122,7 +126,7 @@ impl Follower {
         Ok(batch)
     }
 
-    /// Passes everything on, until there is an error or too much waits.
+    /// Forwards batches until an error occurs or the channel is full.
     async fn tell(mut self, to: &mpsc::Sender<Batch>) {
         loop {
             let batch = self.next().await;

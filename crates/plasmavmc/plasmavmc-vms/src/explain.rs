@@ -1,4 +1,4 @@
-//! Why a VM goes where it goes, or nowhere.
+//! Explains the scheduler's decision for a VM: which nodes fit, and why the others do not.
 
 use hearth_service::error::ApiError;
 use hearth_types::{Name, VmId};
@@ -18,7 +18,7 @@ use crate::root::Root;
 use crate::vm::find;
 use crate::{App, Scope, failover};
 
-/// What would become of a creation now. Nothing is changed.
+/// Explains how a new VM would be placed now, without changing anything.
 pub async fn creation(
     app: &App,
     ctx: &OpContext,
@@ -41,7 +41,7 @@ pub async fn creation(
     explain(app, &scope, &wanted, over.as_ref(), None).await
 }
 
-/// What would become of a VM if it were placed now, and what speaks for and against each node.
+/// Explains how an existing VM would be placed now, with the verdict for each node.
 pub async fn vm(app: &App, ctx: &OpContext, project: &str, vm: &str) -> Result<Explanation, ApiError> {
     let scope = app.in_project(ctx, "vmc.vm.create", project)?;
     let record = find(&scope, vm).await?.record.value;
@@ -74,6 +74,8 @@ pub async fn vm(app: &App, ctx: &OpContext, project: &str, vm: &str) -> Result<E
     Ok(explanation)
 }
 
+/// Builds the scheduler's placement request for an existing VM, without placement groups or device
+/// exclusions.
 pub(crate) fn placement_of(record: &VmRecord) -> Placement {
     let wishes = &record.wishes;
     Placement {

@@ -1,8 +1,10 @@
-//! The take-over: on the replica that holds the election, it looks at the nodes' guards, fences a node that is proved to
-//! be out of the way, and starts its guests elsewhere, if that is their policy.
+//! HA failover. The leader polls the leases of the nodes' guards (fencing agents), fences a node once it is
+//! certain that the node no longer runs its HA guests, and restarts those guests elsewhere if their policy
+//! allows it.
 //!
-//! The rule is `plasmavmc_core::fence`; here is its clock, and the store. Nothing is remembered from one term to the
-//! next: whoever has not seen an absence himself knows nothing about it.
+//! `plasmavmc_core::fence` makes the decision; this module supplies the clock and the access to Chainfire. No
+//! state carries over between leadership terms, so a leader relies only on lease absences that it has
+//! observed itself.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -22,13 +24,14 @@ use plasmavmc_store::{Store, StoreError, Stored};
 
 use crate::explain::placement_of;
 
-/// Well below the gap after which everything is counted anew.
+/// Must be well below the gap between reads after which the fencing countdown restarts.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// How often the guests of a node without a lease are looked through.
+/// How often the guests of a node without a lease are checked.
 const GUESTS_EVERY: Duration = Duration::from_secs(2);
-/// Nodes that are tried for one guest before the next look.
+/// Maximum number of placement attempts for one guest per scan.
 const ATTEMPTS: u32 = 8;
-/// Time for a guard to note its new lease locally. An assignment counts only after that.
+/// Time allowed for a guard to record its new lease locally. An assignment that arrives earlier does not
+/// start the guest.
 const LEASE_SETTLE: Duration = Duration::from_secs(1);
 
 pub fn task(store: &Store, nodes: &NodeCache, term: &Term) -> BackgroundTask {
@@ -49,21 +52,24 @@ pub fn task(store: &Store, nodes: &NodeCache, term: &Term) -> BackgroundTask {
         .max_backoff(LOOK_EVERY)
 }
 
+/// The failover state of one leadership term.
 struct Watch {
     store: Store,
     nodes: NodeCache,
     leader: Compare,
     begin: Instant,
     seen: BTreeMap<Name, TakeOver>,
-    /// When a node's guests were last looked through.
+    /// When each node's guests were last checked.
     looked: BTreeMap<Name, Instant>,
-    /// The revision of each guard's record, and since when its VMs wait to be assigned again.
+    /// The revision of each guard's record and, while its VMs wait to be reassigned, when that revision was
+    /// first seen.
     leases: BTreeMap<Name, (i64, Option<Instant>)>,
 }
 
 impl Watch {
     async fn pass(&mut self) -> PassResult {
-        // Fencing needs an unbroken series of reads, so they stop only while no other node could take a guest.
+        // Fencing needs an uninterrupted series of reads, so polling pauses only when no other node could
+        // take a guest.
         let may_rest = self.look().await? && self.nodes.count() == 1;
         Ok(if may_rest { Next::Idle } else { Next::Again })
     }
@@ -72,7 +78,8 @@ impl Watch {
         u64::try_from(self.begin.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Returns whether every guard holds its lease and no VM waits to be assigned again.
+    /// Reads all leases once and acts on them. Returns whether every guard holds its lease and no VM is
+    /// waiting to be reassigned.
     async fn look(&mut self) -> Result<bool, StoreError> {
         let asked_ms = self.clock_ms();
         let guards = match self.store.guards().await {
@@ -88,7 +95,7 @@ impl Watch {
             let look = Look {
                 asked_ms,
                 now_ms,
-                // An agent that answers is not lost, whatever has become of its guard.
+                // A node whose agent has a session is not lost, even if its guard has no lease.
                 lease: guard.lease || guard.session,
                 record: guard.record,
             };
@@ -122,7 +129,8 @@ impl Watch {
         )
     }
 
-    /// A node that has lost its lease starts an HA guest only when that is assigned to it again.
+    /// Reassigns the HA guests of nodes that have regained their lease. A node that lost its lease starts
+    /// such a guest only when it is assigned again.
     async fn assign_to_returned(&mut self, guards: &BTreeMap<Name, GuardView>) -> Result<(), StoreError> {
         for (node, guard) in guards {
             let Some(record) = guard.record else { continue };
@@ -137,13 +145,14 @@ impl Watch {
                         .commit("assigning a VM again", rewriting(&vm, &vm.value)?)
                         .await?;
                 }
-                // Only now, so that a store error leads to another attempt.
+                // Clear this last, so that a store error leads to another attempt.
                 *since = None;
             }
         }
         Ok(())
     }
 
+    /// Fences a lost node or, if it is already fenced, restarts its HA guests elsewhere.
     async fn take_over(&mut self, node: &Name, standing: Standing) -> Result<(), StoreError> {
         let mut guests = self.store.movable_on(node).await?;
         let planned = self.store.is_shut_down(node).await?;
@@ -156,7 +165,7 @@ impl Watch {
             if self.store.fence(node, revision, now_ms(), &leader).await? {
                 tracing::warn!(%node, guests = guests.len(), "node lost and fenced; restarting its highly available VMs elsewhere");
             }
-            // The next look sees the fence, and goes on from it.
+            // The next poll sees the fence and restarts the guests.
             self.looked.remove(node);
             return Ok(());
         }
@@ -170,11 +179,12 @@ impl Watch {
         Ok(())
     }
 
-    /// Finds a node, and gives the guest to it.
+    /// Chooses a node and moves the guest to it. `fence` is the revision of the old node's fence.
     async fn restart(&self, vm: &Stored<VmRecord>, fence: i64) -> Result<(), StoreError> {
         let record = &vm.value;
         if record.migration.is_some() {
-            // Its node is fenced: it does not get over any more. The next look finds it free to go.
+            // The source node is fenced, so the migration cannot finish. Abort it; the next scan restarts the
+            // VM.
             let why = format!("node {} is lost", record.placed.node);
             let guard = Some(self.leader.clone());
             self.store.give_up_migration(vm, &why, guard, now_ms()).await?;
@@ -225,8 +235,8 @@ impl Watch {
             wanted.excluded = inventory.excluded(&record.settings.devices);
             let (decision, to) = match self.nodes.decide(&wanted, Pick::Near, rand::random()) {
                 Ok(found) => found,
-                Err(none) => {
-                    tracing::warn!(vm = %record.id, why = %none, "no other node can take a VM of the lost node");
+                Err(error) => {
+                    tracing::warn!(vm = %record.id, why = %error, "no other node can take a VM of the lost node");
                     return Ok(());
                 }
             };
@@ -261,7 +271,8 @@ impl Watch {
     }
 }
 
-/// Its address stays, so it needs a node that has the same kind of network.
+/// Builds the placement request for a failover. The VM keeps its address, so the new node must have the same
+/// network mode.
 fn wanted(record: &VmRecord) -> Placement {
     Placement {
         network_mode: Some(record.placed.network_mode),
@@ -269,7 +280,7 @@ fn wanted(record: &VmRecord) -> Placement {
     }
 }
 
-/// What stands in the way of a restart elsewhere, for people. None: it has no such policy.
+/// Describes for the user what currently prevents the VM from being restarted on another node.
 pub(crate) fn explained(record: &VmRecord, guard: Option<&GuardView>, planned_shutdown: bool) -> String {
     if let Some(why) = record.waits_for_node(planned_shutdown).filter(|_| record.ha) {
         return format!("it waits for its node: {why}");

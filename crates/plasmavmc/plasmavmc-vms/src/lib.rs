@@ -1,10 +1,11 @@
-//! Requests and background work on VMs, volumes, images and nodes.
+//! Request handling and background work for VMs, volumes, images and nodes.
 //!
-//! It does not know HTTP routes or backup repositories.
+//! This crate does not know about HTTP routes or backup repositories.
 //!
 //! Entry points: [`App`], and one module per resource.
 //!
-//! Invariants: a request reaches the store through a permission check ([`App::in_project`], [`App::in_cluster`]).
+//! Invariants: a request reaches the store only through a permission check ([`App::in_project`],
+//! [`App::in_cluster`]).
 
 #![allow(
     missing_docs,
@@ -88,7 +89,7 @@ use plasmavmc_store::project_locks::ProjectLocks;
 use plasmavmc_store::{Store, while_doing};
 use tokio::sync::Semaphore;
 
-/// The server's parts. Clones share them.
+/// The server's shared state. Clones refer to the same components.
 #[derive(Clone)]
 pub struct App(SyncArc<Inner>);
 
@@ -106,7 +107,7 @@ struct Inner {
     followers: Arc<Semaphore>,
 }
 
-/// A project that the caller may act in as asked, with the store.
+/// A project in which the caller is authorized for the requested action, with access to the store.
 pub struct Scope<'a> {
     pub store: &'a Store,
     pub project: ProjectRef,
@@ -144,7 +145,8 @@ impl App {
         }))
     }
 
-    /// A copy whose writes stay in memory. It shares the hub and the image files, so no request that uses those has a dry run.
+    /// Returns a copy whose writes stay in memory. It shares the hub and the image files with the original,
+    /// so requests that use those do not support dry runs.
     pub async fn for_dry_run(&self) -> Result<Self, ApiError> {
         let store = self.store().for_dry_run(self.tasks().clone());
         let mut nodes = NodeCache::new(self.config().policy());
@@ -174,8 +176,8 @@ impl App {
         })))
     }
 
-    /// The store, for something in a project. A project that is not there and one that the caller may not see give
-    /// the same answer.
+    /// Checks that the caller may perform `action` in a project, and grants access to the store. A project
+    /// that does not exist and one that the caller may not see produce the same error.
     pub fn in_project(
         &self,
         ctx: &OpContext,
@@ -196,13 +198,13 @@ impl App {
         })
     }
 
-    /// The store, for something of the whole cluster.
+    /// Checks that the caller may perform a cluster-wide `action`, and returns the store.
     pub fn in_cluster(&self, ctx: &OpContext, action: &'static str) -> Result<&Store, ApiError> {
         ctx.check(action, &ResourceRef::Root)?;
         Ok(&self.0.store)
     }
 
-    /// The store without a permission check, for background work.
+    /// Returns the store without a permission check, for background work.
     pub fn store(&self) -> &Store {
         &self.0.store
     }
@@ -231,7 +233,7 @@ impl App {
         &self.0.project_locks
     }
 
-    /// One of them is held by each stream of events.
+    /// Limits the number of event streams. Each stream holds one permit.
     pub(crate) fn followers(&self) -> &Arc<Semaphore> {
         &self.0.followers
     }

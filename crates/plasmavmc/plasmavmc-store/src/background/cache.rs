@@ -1,4 +1,4 @@
-//! Keeps an in-memory index of several prefixes current.
+//! A background task that keeps an in-memory index of several key prefixes up to date.
 
 use chainfire_client::{Client, ListWatch, ListWatchUpdate, Listing, WatchEvent};
 use futures::future::select_all;
@@ -6,11 +6,11 @@ use futures::future::select_all;
 use super::{BackgroundTask, Next, PassResult};
 use crate::{StoreError, while_doing};
 
-/// After an error, the cache is loaded again.
+/// An in-memory index that is fed by watches. After any error, it is reloaded from scratch.
 pub trait Cache: Send {
     fn prefixes(&self) -> &'static [&'static str];
 
-    /// Replaces the contents. There is one listing for each prefix, in their order.
+    /// Replaces the contents. `listings` has one entry per prefix, in the order of [`Self::prefixes`].
     fn load(&mut self, listings: &[Listing]) -> Result<(), StoreError>;
 
     fn apply(&mut self, events: &[WatchEvent]) -> Result<(), StoreError>;
@@ -39,13 +39,13 @@ async fn follow(client: &Client, cache: &mut dyn Cache) -> PassResult {
     cache.load(&listings)?;
     drop(listings);
     loop {
-        // The first one is preferred, and a busy prefix must not starve the others.
+        // `select_all` favours the first future. Rotate so that a busy prefix cannot starve the others.
         watches.rotate_left(1);
         let next = select_all(watches.iter_mut().map(ListWatch::next));
         match next.await.0.map_err(while_doing("updating a cache"))? {
             ListWatchUpdate::Events { events, .. } if events.is_empty() => {}
             ListWatchUpdate::Events { events, .. } => cache.apply(&events)?,
-            // The history was compacted.
+            // The history was compacted, so reload the cache.
             ListWatchUpdate::Snapshot(_) => return Ok(Next::Again),
         }
     }

@@ -10,13 +10,13 @@ use super::{BackgroundTask, Next, PassResult};
 use crate::while_doing;
 
 const KEY: &str = "/plasmavmc/v1/leadership";
-/// Seconds after which a silent leader is replaced.
+/// Time to live of the leader's lease, in seconds. An unresponsive leader is replaced when it expires.
 const LEASE_S: i64 = 10;
 
-/// This server's time as the leader.
+/// One period during which this server is the leader.
 #[derive(Clone, Debug)]
 pub struct Term {
-    /// Belongs in each of the leader's transactions.
+    /// Must be included in each of the leader's transactions, so that a deposed leader cannot write.
     pub guard: Compare,
 }
 
@@ -59,8 +59,12 @@ impl Candidate {
         Ok(Next::Again)
     }
 
-    /// A leader with this server's address is dead, because this process has its port. Nobody need wait for its lease.
-    /// Only the first campaign assumes so, or two servers on the same wildcard address would depose each other forever.
+    /// Revokes the previous lease and grants a new one.
+    ///
+    /// If the current leader has this server's address, it must be dead, because this process now owns the
+    /// port. Its lease is revoked so that no server has to wait for it to expire. Only the first campaign
+    /// makes this assumption; otherwise two servers on the same wildcard address would depose each other
+    /// forever.
     async fn replace_lease(&mut self) -> Result<Lease, Error> {
         let stale = match self.lease {
             Some(own) => Some(own),

@@ -1,7 +1,8 @@
 //! The driver of all background tasks.
 //!
-//! A task is one pass that can be repeated and dropped at any point. The driver runs it at the start and whenever one of its
-//! triggers fires, never twice at once. It logs a failed pass and repeats it with back-off.
+//! A task is a function that performs one pass. A pass must be safe to repeat and to cancel at any point. The
+//! driver runs it at startup and whenever one of its triggers fires, never twice concurrently. A failed pass
+//! is logged and retried with backoff.
 
 mod cache;
 mod election;
@@ -21,11 +22,11 @@ use tokio::time::{sleep, timeout};
 pub use self::cache::Cache;
 pub use self::election::Term;
 
-/// The period of a task that must not depend on a watch alone, which can stall without an error.
+/// Polling period for tasks that must not rely on a watch alone, because a watch can stall without an error.
 pub const SAFETY_NET: Duration = Duration::from_secs(30);
 const MIN_BACKOFF: Duration = Duration::from_millis(500);
 const DEFAULT_MAX_BACKOFF: Duration = Duration::from_secs(2);
-/// The shortest and the longest wait of [`Next::OnChange`].
+/// The minimum and maximum wait for [`Next::OnChange`].
 const CHANGE_WAIT: (Duration, Duration) = (Duration::from_millis(25), Duration::from_secs(2));
 
 /// When the next pass is due.
@@ -35,7 +36,7 @@ pub enum Next {
     Idle,
     /// As soon as [`BackgroundTask::at_most_every`] allows.
     Again,
-    /// Also when keys below the prefix change after the revision.
+    /// When a trigger fires, or keys under the prefix change after the given revision.
     OnChange(&'static str, i64),
 }
 
@@ -105,7 +106,7 @@ impl BackgroundTask {
         self
     }
 
-    /// Runs it until the server stops.
+    /// Runs the task until the server stops.
     pub fn spawn(self, client: &Client, tasks: &Tasks) {
         let client = client.clone();
         let server = tasks.clone();
@@ -118,7 +119,8 @@ impl BackgroundTask {
         });
     }
 
-    /// Never returns. Triggers are collected during a pass too, so none is lost and no events pile up.
+    /// Runs the task forever. Triggers are also consumed during a pass, so none is lost and no events
+    /// accumulate.
     async fn drive(mut self, client: &Client) {
         let triggered = Notify::new();
         let mut watches = Vec::new();
@@ -171,7 +173,8 @@ async fn due(client: &Client, next: Next, period: Option<Duration>) {
     }
 }
 
-/// A new watch begins with a listing, which counts as a change, so nothing is missed while there is no watch.
+/// Notifies `triggered` of changes under `prefix`. A new watch starts with a listing, which counts as a
+/// change, so nothing is missed between watches.
 async fn notify_of_keys(client: &Client, prefix: &'static str, triggered: &Notify) {
     let mut updates = client.list_watch(prefix);
     loop {

@@ -1,5 +1,7 @@
-//! Nodes' own addresses are stored in fields that older releases ignore. Those would take them for ordinary addresses, and let a
-//! project announce one on another node.
+//! The stored form of IP pools and of a project's edge record.
+//!
+//! Addresses that belong to a node are stored in separate fields, which older releases ignore. An older
+//! release would otherwise treat them as ordinary addresses and let a project announce one on another node.
 
 use std::collections::BTreeMap;
 

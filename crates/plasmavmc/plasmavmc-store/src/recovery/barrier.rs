@@ -1,7 +1,9 @@
-//! Holds back addresses and network numbers until every node has reported since the last restore.
+//! Blocks the allocation of addresses and network numbers until every node has reported since the last
+//! restore.
 //!
-//! A restore is recognised by Chainfire's cluster id. The state of an older release does not have that id, so it may or may not
-//! come from a backup; then only the nodes that have a session are waited for, and an upgrade is not held up by a dead node.
+//! A restore is detected by a change of Chainfire's cluster ID. Older releases did not store that ID, so
+//! their state may or may not come from a backup. In that case only nodes with a session are awaited, so that
+//! a dead node cannot block an upgrade.
 
 use std::collections::BTreeSet;
 
@@ -28,17 +30,18 @@ pub struct ClusterRecord {
     /// Records up to this revision come from the backup. 0 if no restore is known.
     #[serde(default)]
     pub restored_revision: i64,
-    /// When the last restore was noticed.
+    /// When the last restore was detected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored_at_ms: Option<i64>,
-    /// Nodes that have not connected since.
+    /// Nodes that have not connected since the restore.
     unheard: BTreeSet<Name>,
 }
 
 impl Record for ClusterRecord {}
 
 impl Store {
-    /// The record for the current Chainfire cluster, written if this is the first look since a restore. `heard` has just connected.
+    /// Returns the record for the current Chainfire cluster, and creates it on the first call after a
+    /// restore. `heard` names a node that has just connected and is no longer awaited.
     pub async fn cluster(&self, heard: Option<&Name>) -> Result<ClusterRecord, StoreError> {
         const DOING: &str = "looking for a restore";
         retry(DOING, || async {
@@ -80,13 +83,14 @@ impl Store {
         .await
     }
 
-    /// When the last restore of Chainfire was noticed.
+    /// Returns when the last restore of Chainfire was detected.
     #[hearth_service::boxed]
     pub async fn restored_at_ms(&self) -> Result<Option<i64>, StoreError> {
         Ok(self.cluster(None).await?.restored_at_ms)
     }
 
-    /// Nodes that may hold VMs which nobody knows of. An administrator gives up on one by cordoning or deleting it.
+    /// Returns the nodes that may hold VMs without records. An administrator can stop waiting for a node by
+    /// cordoning or deleting it.
     pub async fn awaited_nodes(&self) -> Result<Vec<Name>, StoreError> {
         let mut awaited = Vec::new();
         for name in self.cluster(None).await?.unheard {
@@ -114,7 +118,8 @@ impl Store {
         ))
     }
 
-    /// A network number that nothing uses. After a restore it is random: a node that is newer than the backup cannot be waited for.
+    /// Returns an unused network number. After a restore the search starts at a random number, because a node
+    /// that joined after the backup is unknown and cannot be awaited.
     pub async fn free_network_number(&self) -> Result<Option<u16>, StoreError> {
         let restored = self.cluster(None).await?.restored;
         let first = if restored {

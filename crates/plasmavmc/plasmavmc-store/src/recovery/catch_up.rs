@@ -1,8 +1,11 @@
-//! Moves the records of VMs and volumes that are in the backup past the epochs and generations that their nodes have seen.
+//! Advances restored VM and volume records past the epochs and generations that their nodes have seen.
 //!
-//! What is wanted of them stays as in the backup. Where their data is does not: a VM that has moved since stays where it went.
-//! A pending deletion is withdrawn if the VM or volume has been restored from the trash since.
-//! Counters in records never fall otherwise, so none of this happens in a cluster that was not restored.
+//! The desired state stays as it was in the backup, but the location of the data does not: a VM that has
+//! moved since the backup stays on its new node. A pending deletion is cancelled if the VM or volume has
+//! since been restored from the trash.
+//!
+//! Only a restore can make the counters in a record go backwards, so none of this happens in a cluster that
+//! was never restored.
 
 use chainfire_client::Op;
 use hearth_types::{Name, ProjectId};
@@ -24,7 +27,7 @@ use crate::{Store, StoreError, encode, keys, retry, unchanged};
 const DOING: &str = "bringing a record up to date with its node";
 const INTERRUPTED: &str = "interrupted by a restore of Chainfire";
 
-/// The record of a VM as it has to be, if `node` is ahead of it.
+/// Returns the updated record of a VM if `node`'s last assignment is newer than the record.
 fn vm_after(record: &VmRecord, node: &Name, held: &Assignment) -> Option<VmRecord> {
     let same_place = held.epoch == record.placed.epoch && record.placed.node == *node;
     let ahead = held.generation > record.generation
@@ -41,7 +44,7 @@ fn vm_after(record: &VmRecord, node: &Name, held: &Assignment) -> Option<VmRecor
         after.disks.files = Some(plan.files.iter().cloned().collect());
         after.disks.moved = Some(plan.moved.clone()).filter(|id| !id.is_empty());
     }
-    // Its root disk has moved into a volume since, and must not be created again.
+    // The root disk has been moved into a volume since the backup, and must not be created again.
     if record.boot_volume().is_none() && held.spec.as_ref().is_some_and(|spec| spec.boot_volume.is_some()) {
         after
             .disks
@@ -62,7 +65,7 @@ fn vm_after(record: &VmRecord, node: &Name, held: &Assignment) -> Option<VmRecor
         };
         after.forced = held.power() == Power::OffForced;
     }
-    // A guest is started or restarted only where the backup wants something else than the node has.
+    // Start or restart the guest only if the desired state in the backup differs from the node's.
     let same_power = (after.desired == Desired::Running) == (held.power() == Power::On);
     after.power_generation = if same_power {
         power_generation(held)
@@ -77,7 +80,7 @@ fn vm_after(record: &VmRecord, node: &Name, held: &Assignment) -> Option<VmRecor
         after.generation
     };
     if let Some(spec) = &held.spec {
-        // A disk cannot shrink, and another instance id would make cloud-init run again.
+        // A disk cannot shrink, and a different instance ID would make cloud-init run again.
         after.resources.disk_bytes = record.resources.disk_bytes.max(spec.disk_bytes);
         after.updates.guest_data_revision = spec.guest_data_revision;
         after.inherited = spec.into();
@@ -100,7 +103,7 @@ fn location(node: &Name, class: &str, pool: &str) -> Option<Location> {
     })
 }
 
-/// A volume as it has to be, if its file on `node` is ahead of it.
+/// Returns the updated state of a volume if its file on `node` is newer than the record.
 fn volume_after(volume: &Volume, node: &Name, held: &HeldVolume) -> Option<Volume> {
     let at = location(node, &held.class, &held.pool)?;
     if volume.deleting && volume.trash_item.is_some() && held.epoch > volume.highest_epoch() {
@@ -112,7 +115,8 @@ fn volume_after(volume: &Volume, node: &Name, held: &HeldVolume) -> Option<Volum
         return volume_after(&restored, node, held);
     }
     if at != volume.location() || volume.moving.is_some() {
-        // Only a move that the record has missed leaves a copy in a later epoch than any that it knows.
+        // A copy with a higher epoch than any in the record can only come from a move that happened after the
+        // backup.
         let stays_attached =
             volume.vm().is_some() && (at.node.is_none() || at.node.as_deref() == volume.holder_node());
         let mut found = if stays_attached {
@@ -128,7 +132,8 @@ fn volume_after(volume: &Volume, node: &Name, held: &HeldVolume) -> Option<Volum
             .unwrap_or(node.as_str());
         return (held.epoch > volume.highest_epoch()).then(|| found.relocated(at, holder).0);
     }
-    // The same for a root disk that became this volume: it must not be deleted as an unfinished copy.
+    // Likewise, a root disk may have become this volume after the backup. It must not be deleted as an
+    // unfinished copy.
     if volume.deleting && !volume.made && volume.copy_epoch.is_some_and(|epoch| held.epoch > epoch) {
         return Some(
             Volume {
@@ -144,9 +149,9 @@ fn volume_after(volume: &Volume, node: &Name, held: &HeldVolume) -> Option<Volum
         Holder::Nobody => None,
         Holder::Keeper { node } | Holder::Vm { node, .. } => Some(node),
     };
-    // No two nodes may open a file in one epoch.
+    // Two nodes must never open a file in the same epoch.
     let epoch = held.epoch + u64::from(opener.is_some_and(|node| *node != held.opened_by));
-    // A file may be a little larger than asked for; sizes that are asked for are whole MiB.
+    // A file may be slightly larger than requested. Requested sizes are whole MiB, so round down.
     let size_bytes = held.size_bytes >> 20 << 20;
     (epoch > volume.epoch || size_bytes > volume.size_bytes).then(|| Volume {
         epoch: epoch.max(volume.epoch),
@@ -158,6 +163,7 @@ fn volume_after(volume: &Volume, node: &Name, held: &HeldVolume) -> Option<Volum
 }
 
 impl Store {
+    /// Updates a VM's record if `node` reports a newer assignment. A disk move in progress is aborted first.
     pub(crate) async fn catch_up_vm(
         &self,
         node: &Name,
@@ -202,7 +208,7 @@ impl Store {
         .await
     }
 
-    /// Ends the operation of a withdrawn deletion. False if that has changed meanwhile.
+    /// Fails the operation of a cancelled deletion. Returns false if the operation changed concurrently.
     async fn fail_deletion(
         &self,
         project: ProjectId,
@@ -215,7 +221,8 @@ impl Store {
         self.commit(DOING, change.await?).await
     }
 
-    /// What changes with a VM that turns out to be on another node. The sweep frees its claim on the old one.
+    /// Returns the writes that move a VM's records to the node that reported it. The sweep releases its claim
+    /// on the old node.
     async fn relocating(
         &self,
         before: &VmRecord,
@@ -252,7 +259,7 @@ impl Store {
                 continue;
             };
             let volume = &stored.value.volume;
-            // A local volume has come along, unless it was detached first.
+            // A local volume moved together with the VM, unless it was detached first.
             let followed = || {
                 let found = attached.iter().find(|found| found.volume_id == id.to_string())?;
                 let ahead = Volume {
@@ -283,7 +290,8 @@ impl Store {
         Ok(write_set)
     }
 
-    /// The sweep corrects the quota and the node's claims for a volume that has grown.
+    /// Updates a volume's record if its file on `node` is newer. If the volume has grown, the sweep later
+    /// corrects the quota and the node's claims.
     pub(crate) async fn catch_up_volume(
         &self,
         node: &Name,
@@ -301,7 +309,8 @@ impl Store {
                 return Ok(Some(()));
             };
             if stored.value.volume.moving.is_some() {
-                // The move was committed after the backup. Its copy is past the epoch in which this discards it.
+                // The move was committed after the backup. Aborting it is safe: the copy's epoch is higher
+                // than the one in which the abort discards it.
                 self.abort_move(&stored, INTERRUPTED).await?;
                 return Ok(None);
             }
@@ -350,7 +359,7 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    /// A detached local volume of node `own`, in epoch 5.
+    /// Returns a detached local volume on the node named `own`, in epoch 5.
     fn volume() -> Volume {
         Volume {
             epoch: 5,

@@ -1,14 +1,14 @@
 //! Reconciles the records with the nodes after Chainfire was restored from a backup.
 //!
-//! The records go back to the time of the backup; guests, disks and their epochs do not. Every agent therefore reports its holdings
-//! before each session (`holdings.proto`):
+//! A restore rolls the records back to the time of the backup, but not the guests, disks and their epochs.
+//! Every agent therefore reports the VMs and volumes that it holds before each session (`holdings.proto`).
+//! There are three cases:
 //!
-//! ```text
-//!   no record            --> orphan: holds its capacity and address --adopt--> a VM or volume of a project   (orphan.rs)
-//!                                                                  '--delete-> removed by its node
-//!   record behind node   --> the record catches up: epoch, generation, node                                  (catch_up.rs)
-//!   node not heard yet   --> no address and no network number is given out                                   (barrier.rs)
-//! ```
+//! - A VM or volume has no record. It becomes an orphan, which keeps its capacity and address until it is
+//!   adopted into a project or deleted from its node ([`orphan`]).
+//! - A record is older than the node's state. Its epoch, generation and node are brought up to date
+//!   ([`catch_up`]).
+//! - A node has not reported yet. No addresses or network numbers are allocated until it does ([`barrier`]).
 
 pub mod barrier;
 pub mod catch_up;

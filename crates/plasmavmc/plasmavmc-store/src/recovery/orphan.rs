@@ -1,4 +1,5 @@
-//! Records of orphans. Each holds the capacity, and a VM also the address, of what its node reported.
+//! Records of orphans: VMs and volumes that a node reports but no project has a record of. An orphan claims
+//! its capacity, and an orphaned VM also claims its addresses.
 
 use std::collections::BTreeSet;
 
@@ -33,7 +34,7 @@ pub fn volume_key(id: VolumeId) -> String {
     format!("{VOLUMES}{id}")
 }
 
-/// A VM that a node has and no project does.
+/// A VM that exists on a node but belongs to no project.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OrphanVm {
     #[serde(
@@ -42,13 +43,14 @@ pub struct OrphanVm {
         serialize_with = "newest_version"
     )]
     pub version: u32,
-    /// As far as its node knows it.
+    /// The VM's record, reconstructed from what its node reported.
     pub vm: VmRecord,
-    /// Its address or its network's number is somebody else's: it holds no claim on the address, and its node stops it.
+    /// The VM's address or network number has since been given to another owner. The orphan then holds no
+    /// claim on the address, and its node stops it.
     pub conflict: bool,
 }
 
-/// A volume that a node has and no project does.
+/// A volume that exists on a node but belongs to no project.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OrphanVolume {
     pub version: u32,
@@ -56,7 +58,7 @@ pub struct OrphanVolume {
     pub class: StorageClass,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pool: Option<String>,
-    /// Where a local one is; who reported a shared one.
+    /// The node that stores a local volume, or that reported a shared one.
     pub node: Name,
     pub size_bytes: u64,
     pub epoch: u64,
@@ -71,7 +73,8 @@ impl OrphanVm {
         self.vm.volumes.iter().any(|volume| volume.id == id)
     }
 
-    /// For the API. `project` is the present name of its former project, if that exists.
+    /// Converts the orphan to its API type. `project` is the current name of its former project, if that
+    /// still exists.
     pub fn wire(&self, project: Option<Name>) -> Orphan {
         let vm = &self.vm;
         Orphan {
@@ -126,7 +129,7 @@ impl OrphanVolume {
     }
 }
 
-/// An orphan of either kind.
+/// An orphan of any kind.
 pub enum Found {
     Vm(Box<Stored<OrphanVm>>),
     Volume(Stored<OrphanVolume>),
@@ -151,7 +154,8 @@ impl Store {
         Ok(volume.map(Found::Volume))
     }
 
-    /// Changes the claims on a node, if they are as they are read now.
+    /// Applies `change` to a node's current claims and returns the write, guarded by the revision that was
+    /// read.
     pub async fn claiming(
         &self,
         node: &Name,
@@ -168,7 +172,8 @@ impl Store {
         })
     }
 
-    /// The change that records an orphaned VM with its claims, and whether it is in conflict. `revision` is that of its record so far.
+    /// Returns the writes that record an orphaned VM with its claims, and whether it conflicts with another
+    /// owner. `revision` is that of its existing orphan record, or 0.
     pub(crate) async fn recording_vm(
         &self,
         vm: &VmRecord,
@@ -219,7 +224,7 @@ impl Store {
         Ok((change, conflict))
     }
 
-    /// The change that records an orphaned volume with its claim.
+    /// Returns the writes that record an orphaned volume and, for a local one, its claim.
     pub(crate) async fn recording_volume(
         &self,
         volume: &OrphanVolume,
@@ -238,13 +243,13 @@ impl Store {
         Ok(record.and(self.claiming(&volume.node, claim).await?))
     }
 
-    /// Forgets the orphans of a node that it no longer has; the sweep frees their claims.
+    /// Deletes the records of a node's orphans that it no longer reports. The sweep releases their claims.
     pub(crate) async fn forget_vanished(&self, node: &Name, held: &BTreeSet<&str>) -> Result<(), StoreError> {
         let vms = self.orphan_vms().await?.into_iter().filter(|orphan| {
             let vm = &orphan.value.vm;
             vm.placed.node == *node && !held.contains(vm.id.to_string().as_str())
         });
-        // A shared volume that one node does not see may only be unmounted there.
+        // A shared volume that this node does not report may merely be unmounted there.
         let volumes = self.orphan_volumes().await?.into_iter().filter(|orphan| {
             let volume = &orphan.value;
             let here = volume.class == StorageClass::Local && volume.node == *node;
@@ -260,7 +265,7 @@ impl Store {
     }
 }
 
-/// Deletes the record of an orphan, if it is as it was read.
+/// Returns the write that deletes an orphan's record, guarded by `revision`.
 pub fn forgetting(key: &str, revision: i64) -> WriteSet {
     WriteSet {
         guards: vec![unchanged(key, revision)],
@@ -268,7 +273,7 @@ pub fn forgetting(key: &str, revision: i64) -> WriteSet {
     }
 }
 
-/// Writes a record that must not exist yet.
+/// Returns the write that creates a record, guarded by its absence.
 pub fn creating<T: Record>(key: &str, record: &T) -> Result<WriteSet, StoreError> {
     Ok(WriteSet {
         guards: vec![Compare::absent(key)],

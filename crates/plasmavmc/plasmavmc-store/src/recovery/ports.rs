@@ -1,4 +1,4 @@
-//! The NICs of a VM that only its node knows: rebuilt from its assignment, and fitted to the project that adopts it.
+//! Rebuilds an orphaned VM's NICs from its assignment, and adapts them to the project that adopts the VM.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -16,7 +16,8 @@ use crate::requests::WriteSet;
 use crate::security::present;
 use crate::{Store, StoreError, keys, unchanged};
 
-/// The inverse of `hub::ports::nic`. `groups` are the ids of its security groups.
+/// Rebuilds a port from an assignment's NIC; the inverse of `plasmavmc_hub::ports::nic`. `groups` are the IDs
+/// of its security groups.
 pub fn port(nic: &Nic, groups: &[String]) -> Option<Port> {
     let address: Ipv4Addr = nic.address.parse().ok()?;
     let mac: MacAddress = nic.mac.parse().ok()?;
@@ -85,8 +86,10 @@ fn network(nic: &Nic, address: Ipv4Addr) -> Option<VmNetwork> {
 }
 
 impl Store {
-    /// Removes the secondary NICs, MAC address and allowed addresses that an adopted VM cannot keep, with a note for each, and
-    /// claims the rest. NIC 0 has its network and address already. `held` is the VM as its node has it.
+    /// Returns the writes that claim an adopted VM's additional addresses. Secondary NICs, MAC addresses and
+    /// allowed addresses that the VM cannot keep are removed, with an entry in `notes` for each.
+    ///
+    /// The caller has already set the network and address of NIC 0. `held` is the VM as its node reported it.
     pub async fn adopt_ports(
         &self,
         held: &VmRecord,
@@ -97,7 +100,7 @@ impl Store {
         let networks = self.networks(project).await?;
         let same_place =
             (vm.network_number(), vm.placed.address) == (held.network_number(), held.placed.address);
-        // A bridged port needs its MAC address wherever its network is now.
+        // A bridged port needs its MAC address even if its network has changed.
         let is_bridged = vm.primary_port().bridge().is_some();
         if !((same_place || is_bridged) && self.is_free(vm, &vm.primary_port()).await?) {
             let primary = &mut vm.nics.primary;
@@ -150,7 +153,7 @@ impl Store {
         Ok(write_set)
     }
 
-    /// A port's network as the project has it now: by its number, or else by its name.
+    /// Looks up a port's network in the project's current networks: by number and subnet, or else by name.
     pub async fn network_of(
         &self,
         project: hearth_types::ProjectId,
@@ -175,7 +178,7 @@ impl Store {
             .map(|(name, network)| network.of_vm(name)))
     }
 
-    /// Whether no other VM has any of a port's claims.
+    /// Whether none of a port's claims conflicts with another VM's.
     pub async fn is_free(&self, vm: &VmRecord, port: &Port) -> Result<bool, StoreError> {
         let claims = claims_of(vm.project_id, vm.id, std::slice::from_ref(port));
         Ok(self.claim_changes(vm.id, &Claims::new(), &claims).await?.is_ok())

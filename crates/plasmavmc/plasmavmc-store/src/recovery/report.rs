@@ -1,4 +1,4 @@
-//! Compares what a node holds with the records.
+//! Reconciles the records with the VMs and volumes that a node reports (its holdings).
 
 use std::collections::BTreeMap;
 
@@ -18,14 +18,17 @@ use crate::{Store, StoreError, encode, keys, retry, unchanged};
 const DOING: &str = "recording what a node holds";
 
 impl Store {
-    /// Records the node's orphans and brings records that are behind it up to date. Writes nothing in a cluster that agrees with
-    /// its nodes.
+    /// Records the node's orphans and updates records that are older than its state. Writes nothing if the
+    /// records agree with the node.
+    ///
+    /// A VM or volume without a record becomes an orphan only once the node confirms it in a second report.
+    /// Otherwise one that was deleted while the report was in flight would be mistaken for an orphan.
     pub async fn take_holdings(&self, node: &Name, held: &Holdings) -> Result<HoldingsReply, StoreError> {
         let ids = held.vms.iter().map(|vm| vm.vm_id.as_str());
         let ids = ids.chain(held.volumes.iter().map(|volume| volume.volume_id.as_str()));
         self.forget_vanished(node, &ids.collect()).await?;
         let mut reply = HoldingsReply::default();
-        // VMs first: one that has moved takes its volumes along.
+        // VMs go first, because a VM that has moved takes its volumes with it.
         self.take_vms(node, held, &mut reply).await?;
         self.take_volumes(node, held, &mut reply).await?;
         self.infer_disks(node, held).await?;
@@ -40,7 +43,8 @@ impl Store {
     ) -> Result<(), StoreError> {
         let vms = held.vms.iter().filter(|vm| !vm.delete && vm.migrate_in.is_none());
         let vms: Vec<(VmId, &Assignment)> = vms.filter_map(|vm| Some((vm.vm_id.parse().ok()?, vm))).collect();
-        // Orphans before records: an adoption in between then shows in both, and never in neither.
+        // Read orphans before records, so that a concurrently adopted VM appears in both reads rather than in
+        // neither.
         let orphans = self.orphan_vms().await?.into_iter();
         let orphans: BTreeMap<_, _> = orphans
             .map(|orphan| (orphan.value.vm.id, orphan.revision))
@@ -62,7 +66,7 @@ impl Store {
                 .await?
                 .is_some_and(|evicted| vm.epoch <= evicted.epoch)
             {
-                // The session has it removed.
+                // The VM was evicted from this node, and the session tells the agent to remove it.
             } else if !held.confirmed.contains(&vm.vm_id) {
                 reply.unconfirmed.push(vm.vm_id.clone());
             } else if let Some(record) = vm_record(vm, node) {
@@ -77,13 +81,14 @@ impl Store {
         Ok(())
     }
 
-    /// Whether a copy on another node has been replaced. After a restore, a failover can reuse the epoch of a node that reports late.
+    /// Whether a copy of the VM in `epoch` on another node has been replaced. Equal epochs count after a
+    /// restore, because a failover can then reuse the epoch of a node that reports late.
     async fn is_superseded(&self, vm: &VmRecord, epoch: u64) -> Result<bool, StoreError> {
         Ok(epoch < vm.placed.epoch || (epoch == vm.placed.epoch && self.cluster(None).await?.restored))
     }
 
-    /// Has a node move its old copy of a VM to the trash. Its directory was not mounted when the VM was evicted, or a restore has
-    /// lost the record of that copy.
+    /// Tells a node to move its outdated copy of a VM to the trash. Such a copy remains if its directory was
+    /// not mounted when the VM was evicted, or if a restore lost the record of the copy.
     async fn supersede(&self, node: &Name, listed: &VmRecord, epoch: u64) -> Result<(), StoreError> {
         // The record may have changed since it was listed, by a failover or by catching up with this node.
         let current = self
@@ -105,7 +110,8 @@ impl Store {
             .await?
             .into_iter()
             .map(|item| item.value);
-        // A restore lets epochs repeat, so the item of this epoch may be that of another copy, which the user has purged.
+        // Epochs can repeat after a restore, so an item with this epoch may belong to another copy that the
+        // user has purged. Reuse only an item that is still retained.
         let mut items =
             items.filter(|item| (item.reason, item.state) == (TrashReason::Superseded, State::Kept));
         let item = items.find(|item| {
@@ -128,11 +134,11 @@ impl Store {
         self.commit(DOING, change).await.map(drop)
     }
 
-    /// True when the VM is in conflict.
+    /// Records an orphaned VM. Returns true if its address or network conflicts with another owner's.
     async fn record_vm(&self, vm: &VmRecord, revision: i64) -> Result<bool, StoreError> {
         retry(DOING, || async {
             let known = self.get::<OrphanVm>(&vm_key(vm.id)).await?;
-            // Adopted or deleted meanwhile; or this node has the remains of a VM that another node has in a later epoch.
+            // Skip the VM if it was adopted or deleted meanwhile, or if another node has it in a later epoch.
             if known.as_ref().map_or(0, |known| known.revision) != revision
                 || known.is_some_and(|known| known.value.vm.placed.epoch > vm.placed.epoch)
             {

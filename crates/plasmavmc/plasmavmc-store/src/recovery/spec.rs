@@ -1,4 +1,5 @@
-//! Rebuilds the record of a VM from the assignment in its node's journal: the inverse of `hub::convert::assignment`.
+//! Rebuilds a VM's record from the assignment in its node's journal; the inverse of
+//! `plasmavmc_hub::convert::assignment`.
 
 use hearth_types::{Labels, Name, ProjectId};
 use plasmavmc_client::agent::{Assignment, ImageRef, Power, Restart, Volume};
@@ -13,16 +14,16 @@ use crate::records::{ImageUse, Placed, VERSION, VmRecord, VmVolume, Wishes};
 use crate::snapshot::Snapshots;
 use crate::update::UpdateState;
 
-/// Stands in for the project of an orphan whose project is not known, and of orphans that are being deleted.
+/// Placeholder project ID for orphans whose project is unknown, and for orphans that are being deleted.
 pub const NO_PROJECT: ProjectId = ProjectId::from_uuid(Uuid::nil());
 
-/// When an id was made, in milliseconds since 1970; 0 if it does not say.
+/// Returns the Unix time in milliseconds embedded in a UUID, or 0 if it has none.
 pub fn created_at_ms(id: &Uuid) -> i64 {
     let (seconds, nanos) = id.get_timestamp().map_or((0, 0), |time| time.to_unix());
     i64::try_from(seconds * 1000 + u64::from(nanos / 1_000_000)).unwrap_or(0)
 }
 
-/// A name for something whose name is lost: its kind and the random end of its id.
+/// Generates a name for a resource whose name is lost, from its kind and the random last bits of its ID.
 #[expect(
     clippy::expect_used,
     reason = "the kinds are lowercase words, and the rest is hexadecimal"
@@ -33,21 +34,21 @@ pub fn default_name(kind: &'static str, id: &Uuid) -> Name {
         .expect("a word, a hyphen and hexadecimal digits are a name")
 }
 
-/// `None` when the assignment is not one that a server has written.
+/// Rebuilds a VM's record. Returns `None` if the assignment is malformed.
 pub fn vm_record(held: &Assignment, node: &Name) -> Option<VmRecord> {
     let spec = held.spec.as_ref()?;
     let nic = spec.nic.as_ref()?;
     let id: hearth_types::VmId = held.vm_id.parse().ok()?;
     let primary = ports::port(nic, &spec.security_groups)?;
     let secondary = (spec.secondary_nics.iter()).map(|nic| ports::port(nic, &nic.security_groups));
-    // Groups are named `PROJECT_ID/NAME`, which is the only place where a node has the project's id.
+    // Security group IDs have the form `PROJECT_ID/NAME`. They are the node's only source of the project ID.
     let mut groups = spec
         .security_groups
         .iter()
         .filter_map(|group| group.split_once('/'));
     let project_id = groups.find_map(|(project, _)| project.parse().ok());
-    let boot = spec.boot_volume.iter().map(|held| volume(held, true));
-    let others = spec.volumes.iter().map(|held| volume(held, false));
+    let boot = spec.boot_volume.iter().map(|entry| volume(entry, true));
+    let others = spec.volumes.iter().map(|entry| volume(entry, false));
     Some(VmRecord {
         description: String::new(),
         version: VERSION,
@@ -147,7 +148,8 @@ pub const fn power_generation(held: &Assignment) -> u64 {
     }
 }
 
-/// A migration that was under way is given up, and its epoch is never used again.
+/// Returns the epoch of the last aborted migration. A migration that was still in progress counts as aborted,
+/// so that its epoch is never reused.
 pub fn spent_epoch(held: &Assignment) -> u64 {
     let under_way = held.migrate_out.as_ref().map_or(0, |out| out.epoch);
     held.spent_epoch.max(under_way)

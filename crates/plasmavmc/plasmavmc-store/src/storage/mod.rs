@@ -1,4 +1,5 @@
-//! The storage tasks of nodes, and their claims on storage pools. A task is written in the transaction of its cause.
+//! Storage tasks assigned to nodes, and nodes' claims on storage pools. A task is written in the same
+//! transaction as the change that requires it.
 
 pub mod moves;
 pub mod replication;
@@ -36,6 +37,7 @@ pub struct VolumeCopy {
     pub size_bytes: u64,
 }
 
+/// Storage work that a node performs outside any VM's assignment.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Task {
@@ -82,7 +84,7 @@ fn put(node: &str, id: &str, task: Task) -> Result<Op, StoreError> {
 }
 
 impl VolumeCopy {
-    /// Has `node` destroy it, or move it into a trash item.
+    /// Returns the operation that tells `node` to destroy this copy or move it into a trash item.
     pub(crate) fn discard(self, node: &str, trash_item: Option<Uuid>) -> Result<Op, StoreError> {
         put(
             node,
@@ -104,13 +106,14 @@ impl VmRecord {
 }
 
 impl NodeSnapshot {
-    /// What may be claimed of a pool; `None` if the node lacks it.
+    /// Returns a pool's claimable capacity in bytes, or `None` if the node has no such pool.
     pub fn pool_room(&self, policy: &Policy, pool: Option<&str>) -> Option<u64> {
         let info = &self.info.value;
         Some(policy.pool_room(*pool.map_or(Some(&info.capacity.disk_bytes), |pool| info.pools.get(pool))?))
     }
 
-    /// Sets a claim in `alloc`, and returns whether it fits.
+    /// Sets a volume's claim in `alloc` and returns whether it fits. A change that does not grow the pool's
+    /// total fits even if the pool is overcommitted.
     pub fn claim_disk(
         &self,
         policy: &Policy,
@@ -125,7 +128,8 @@ impl NodeSnapshot {
 }
 
 impl Store {
-    /// Records a node's report, unless it is about work that the node no longer has.
+    /// Applies a node's storage report. A report about work that is no longer assigned to the node is
+    /// ignored.
     #[hearth_service::boxed]
     pub async fn storage_reported(&self, node: &Name, report: &StorageReport) -> Result<(), StoreError> {
         retry(DOING, || async {
@@ -193,7 +197,8 @@ impl Store {
         }
         let nodes = self.nodes().await?;
         for task in tasks {
-            // A machine may join under the name of the lost one, and then gets the replica.
+            // Keep replica tasks: a new host may join under the lost node's name and then receives the
+            // replica.
             if !matches!(task.value.task, Task::KeepReplica { .. })
                 && nodes.iter().all(|node| node.name.as_str() != task.value.node)
             {

@@ -1,7 +1,10 @@
-//! Moves of one disk. The node reports that the new copy is complete, and one transaction makes it the volume. The operation ends
-//! when the node has opened it there.
+//! Moves a single disk to another location.
 //!
-//! A root disk that is no volume moves into a new one, which its VM gets only with that transaction.
+//! When the node reports that the new copy is complete, one transaction switches the volume to it. The
+//! operation ends once the node has opened the volume at its new location.
+//!
+//! A root disk that is not a volume is copied into a new volume, which is attached to the VM only by that
+//! transaction.
 
 use chainfire_client::Op;
 use hearth_types::{Name, ProjectId, VolumeId};
@@ -19,10 +22,10 @@ use crate::time::now_ms;
 use crate::volume::VolumeChange;
 use crate::{Store, StoreError, Stored, keys, retry, unchanged};
 
-/// The kind of the operation.
+/// The operation kind that users see.
 pub const KIND: &str = "move_disk";
 
-/// A move as the VM's record has it.
+/// A disk move as stored in the VM's record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskMove {
     pub id: String,
@@ -41,7 +44,8 @@ impl VolumeRecord {
         }
     }
 
-    /// The task of one node in the move of a detached volume. A remote sender gets it once `address` is known.
+    /// Returns the operation that gives `node` its task in the move of a detached volume. A remote sender
+    /// gets its task once the receiver's `address` is known.
     pub fn move_task(&self, moving: &Move, node: &str, address: &str) -> Result<Op, StoreError> {
         let sends = node == moving.sender;
         let task = Task::Move {
@@ -57,7 +61,7 @@ impl VolumeRecord {
 }
 
 impl VmRecord {
-    /// Brings its entry of a volume up to date.
+    /// Updates the VM's entry for a volume from the volume's record.
     pub(crate) fn refresh_volume(&mut self, record: &VolumeRecord) {
         for held in self.volumes.iter_mut().filter(|held| held.id == record.id) {
             *held = VmVolume {
@@ -69,7 +73,7 @@ impl VmRecord {
     }
 }
 
-/// The end of a move, while it is put together.
+/// The records and writes that complete or abort a move, while they are being assembled.
 struct Ending {
     volume: VolumeRecord,
     vm: Option<(Stored<VmRecord>, VmRecord)>,
@@ -77,7 +81,7 @@ struct Ending {
 }
 
 impl Ending {
-    /// The VM, if its root disk is becoming the volume.
+    /// Returns the VM if the move converts its root disk into the volume.
     fn converted_vm(&mut self) -> Option<&mut (Stored<VmRecord>, VmRecord)> {
         self.vm
             .as_mut()
@@ -98,6 +102,8 @@ impl Ending {
 }
 
 impl Store {
+    /// Applies a node's report on a move: aborts it on an error, completes it, or records its progress.
+    /// Returns false if the transaction conflicted.
     pub(super) async fn move_reported(
         &self,
         node: &Name,
@@ -148,6 +154,7 @@ impl Store {
         self.commit("recording the progress of a move", change).await
     }
 
+    /// Returns the write that applies `change` to the move's operation, if that is still open.
     async fn changing_move(
         &self,
         project: ProjectId,
@@ -165,6 +172,7 @@ impl Store {
         replacing(&open, &next)
     }
 
+    /// Prepares the end of a move: clears it from the volume and its VM, and deletes the nodes' tasks.
     async fn ending(&self, record: &VolumeRecord, moving: &Move) -> Result<Ending, StoreError> {
         let mut end = Ending {
             volume: record.clone(),
@@ -190,7 +198,7 @@ impl Store {
         Ok(end)
     }
 
-    /// Discards a copy and releases its claim.
+    /// Returns the writes that discard a copy and release its claim.
     async fn discarding(&self, copy: VolumeCopy, node: &str) -> Result<WriteSet, StoreError> {
         let mut change = match copy.at.node.as_ref().and_then(|node| node.parse().ok()) {
             Some(node) => {
@@ -205,6 +213,8 @@ impl Store {
         Ok(change)
     }
 
+    /// Switches the volume to the new copy and releases the old one, in one transaction. Returns false on a
+    /// conflict.
     pub(crate) async fn complete_move(
         &self,
         stored: &Stored<VolumeRecord>,
@@ -254,7 +264,7 @@ impl Store {
         .await
     }
 
-    /// Stops charging a VM for the root disk in its directory.
+    /// Returns the writes that stop charging a VM for the root disk in its directory.
     async fn releasing_root(&self, before: &VmRecord, after: &mut VmRecord) -> Result<WriteSet, StoreError> {
         after.resources.disk_bytes = 0;
         after.keep_charged(before.claim());
@@ -269,7 +279,7 @@ impl Store {
             .and(self.metered_change(before, after, now_ms()).await?))
     }
 
-    /// Ends a move and leaves the disk where it was. False if the record has changed.
+    /// Aborts a move and leaves the disk where it was. Returns false if a record changed concurrently.
     #[hearth_service::boxed]
     pub async fn abort_move(&self, stored: &Stored<VolumeRecord>, why: &str) -> Result<bool, StoreError> {
         let record = &stored.value;
@@ -284,7 +294,8 @@ impl Store {
             })
             .await?;
         if end.converted_vm().is_some() {
-            // Deleted in the copy's own epoch, which spares a volume that was committed before a restore of Chainfire.
+            // Delete the volume in the copy's own epoch. If the move had been committed before a restore of
+            // Chainfire, the file has a later epoch and survives.
             let volume = &mut end.volume.volume;
             *volume = volume.freed().keep(moving.receiver());
             volume.epoch = moving.epoch;

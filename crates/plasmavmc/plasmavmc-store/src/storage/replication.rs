@@ -1,4 +1,5 @@
-//! The replication of a VM's local disks. Its node runs the schedule, and the replica's node reports what it has.
+//! Replication of a VM's local disks to another node. The VM's node runs the schedule, and the replica's node
+//! reports the replica's contents.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,20 +20,20 @@ use crate::requests::WriteSet;
 use crate::time::now_ms;
 use crate::{Store, StoreError, Stored, encode, keys, unchanged};
 
-/// A replica lags when it is older than two intervals and this.
+/// A replica is lagging when it is older than two intervals plus this margin.
 const LAG_MARGIN_MS: i64 = 60_000;
-/// Most disks and state files that are taken from a report.
+/// Maximum number of disks, and of state files, accepted from a report.
 const MAX_REPORTED: usize = 16;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replication {
-    /// New for each replica.
+    /// Identifies the replica. A new replica gets a new ID.
     pub id: String,
     pub node: Name,
     pub interval_s: u32,
-    /// Where that node listens; empty until it does.
+    /// The address on which the replica's node listens. Empty until the node reports it.
     pub address: String,
-    /// Counts the runs that were requested.
+    /// Number of replication runs requested so far.
     pub request: u64,
     pub created_at_ms: i64,
     pub error: Option<String>,
@@ -89,7 +90,7 @@ impl Replication {
         }
     }
 
-    /// The replica's age, or for how long there has been none.
+    /// Returns the replica's age or, if there is no replica yet, the time since replication was set up.
     pub fn age_ms(&self, now_ms: i64) -> i64 {
         now_ms
             .saturating_sub(
@@ -104,10 +105,10 @@ impl Replication {
         self.age_ms(now_ms) > 2000 * i64::from(self.interval_s) + LAG_MARGIN_MS
     }
 
-    /// Whether the replica has this volume.
+    /// Whether the replica contains this volume.
     pub fn has(&self, volume: &VmVolume) -> bool {
         self.last.as_ref().is_some_and(|last| {
-            // One that was attached again may have been changed elsewhere.
+            // A volume that was reattached after the last run may have been modified elsewhere.
             (volume.leaving || volume.since <= last.generation)
                 && last
                     .disks
@@ -116,12 +117,12 @@ impl Replication {
         })
     }
 
-    /// Has its node delete the replica.
+    /// Returns the operation that tells the replica's node to delete the replica.
     pub fn delete(&self) -> Result<Op, StoreError> {
         put(self.node.as_str(), &self.id, Task::DeleteReplica)
     }
 
-    /// Has its node accept runs from the VM's node.
+    /// Returns the operation that tells the replica's node to accept replication runs from the VM's node.
     pub fn keep(&self, vm: &VmRecord) -> Result<Op, StoreError> {
         put(
             self.node.as_str(),
@@ -136,7 +137,7 @@ impl Replication {
 }
 
 impl VmRecord {
-    /// Its replication, if the VM can boot from the replica.
+    /// Returns the VM's replication if the VM can boot from the replica.
     pub fn bootable_replica(&self) -> Option<&Replication> {
         let replication = self.disks.replication.as_deref()?;
         let has_root = replication.last.as_ref()?.disks.contains_key(ROOT_FILE);
@@ -147,7 +148,7 @@ impl VmRecord {
         .then_some(replication)
     }
 
-    /// Its replication, if the replica has every local disk that the VM is to keep.
+    /// Returns the VM's replication if the replica contains every local disk that is not being detached.
     pub fn complete_replica(&self) -> Option<&Replication> {
         self.bootable_replica().filter(|replica| {
             self.local_volumes()
@@ -155,7 +156,7 @@ impl VmRecord {
         })
     }
 
-    /// What a replica claims: pool, id and bytes. The root disk has the VM's id.
+    /// Returns the pool, ID and size of each disk that a replica claims. The root disk uses the VM's ID.
     pub fn replica_claims(&self) -> impl Iterator<Item = (Option<&str>, VolumeId, u64)> {
         let root = (
             None,
@@ -167,7 +168,8 @@ impl VmRecord {
             .chain(Some(root).filter(|root| root.2 > 0))
     }
 
-    /// After a migration from `from`. If the VM has come to its replica's node, the direction is reversed.
+    /// Updates the replication after a migration from `from`. If the VM has moved to its replica's node, the
+    /// direction is reversed.
     pub(crate) fn redirect_replication(&mut self, from: &Name) -> Result<Vec<Op>, StoreError> {
         let Some(mut replication) = self.disks.replication.take() else {
             return Ok(Vec::new());
@@ -182,7 +184,7 @@ impl VmRecord {
         Ok(writes)
     }
 
-    /// Makes the replica the VM's disks, and reverses the direction.
+    /// Promotes the replica to be the VM's disks, and reverses the direction of replication.
     pub(crate) fn promote(&mut self, old: &Replication, from: &Name) -> Result<Vec<Op>, StoreError> {
         let reversed = Replication::new(from.clone(), old.interval_s);
         let writes = vec![Op::delete(key(old.node.as_str(), &old.id)), reversed.keep(self)?];
@@ -223,6 +225,8 @@ impl VmRecord {
 }
 
 impl Store {
+    /// Applies a report from the VM's node or the replica's node. Returns false if the VM changed
+    /// concurrently.
     pub(super) async fn replication_reported(
         &self,
         node: &Name,

@@ -1,12 +1,15 @@
-//! Records of the trash. An item has the records of a VM or volumes as they were, and names the entries that hold their data.
-//! It claims no name, address or capacity, and counts only against the quota of trash items.
+//! Records of the trash.
+//!
+//! An item holds the last records of a VM or of volumes, and names the entries on the nodes that hold their
+//! data. It claims no name, address or capacity, and counts only against the quota of trash items. A
+//! deletion, an HA restart or a node's report creates an item.
 //!
 //! ```text
-//!   deletion, HA restart, or a node's report ──> Kept ──purged, expired, or space was short──> Purging ──> gone
-//!                                                 └──restored──> Restoring ──its entries have left the trash──> gone
+//! Retained ──purged, expired, or evicted for space──> Purging ──entries purged──> (deleted)
+//!    └──restored──> Restoring ──entries have left the trash──> (deleted)
 //! ```
 //!
-//! A restore is an adoption: see `plasmavmc_vms::adopt::from_trash`.
+//! Restoring an item works like adopting an orphan; see `plasmavmc_vms::adopt::from_trash`.
 
 pub mod sync;
 
@@ -26,7 +29,7 @@ use crate::time::{now_ms, rfc3339};
 use crate::{Store, StoreError, Stored, encode, keys, pairs, snapshot, unchanged};
 
 const PREFIX: &str = "/plasmavmc/v1/trash/";
-/// Written to make the nodes sync their trash. Every session watches it.
+/// Key that is written to make the nodes sync their trash. Every session watches it.
 pub const SYNC_SIGNAL: &str = "/plasmavmc/v1/cluster/trashsync";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,16 +40,16 @@ pub enum State {
     Purging,
 }
 
-/// One entry of an item.
+/// One entry of an item: the data of a single VM or volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Part {
-    /// The id of the VM or volume.
+    /// The ID of the VM or volume.
     disk: Uuid,
     class: StorageClass,
     /// `None` on shared storage.
     node: Option<Name>,
     used_bytes: u64,
-    /// Whether the last report had it; `None` until one has.
+    /// Whether the node's last report listed the entry. `None` until it has been listed once.
     #[serde(default)]
     listed: Option<bool>,
 }
@@ -85,7 +88,7 @@ impl TrashRecord {
         }
     }
 
-    /// The item for what a restart on another node leaves behind, if anything.
+    /// Returns the item for the disks that a failover leaves on the old node, or `None` if there are none.
     pub fn superseding(vm: &VmRecord, volumes: &[Stored<VolumeRecord>]) -> Option<Self> {
         let mut item = Self::new(Uuid::now_v7(), vm.project_id, TrashReason::Superseded);
         item.add_vm(vm, &vm.placed.node);
@@ -127,7 +130,7 @@ impl TrashRecord {
         encode(&key(self.project_id, self.id), self)
     }
 
-    /// The name of the entry that has the data of a VM or volume.
+    /// Returns the name of the entry that holds the data of a VM or volume.
     pub fn entry(&self, disk: &Uuid) -> String {
         EntryName {
             item: self.id,
@@ -137,7 +140,8 @@ impl TrashRecord {
         .to_string()
     }
 
-    /// An entry that its node does not find. That of a deletion may not have been reported yet, or never had any data.
+    /// Returns the name of an entry that its node does not list. An entry from a deletion that has never been
+    /// listed does not count: it may not have been reported yet, or may never have had data.
     pub fn missing_entry(&self) -> Option<String> {
         let missing = self
             .parts
@@ -146,7 +150,7 @@ impl TrashRecord {
         missing.map(|part| self.entry(&part.disk))
     }
 
-    /// The node of its local entries.
+    /// Returns the node that stores the item's local entries.
     pub fn node(&self) -> Option<&Name> {
         self.parts.iter().find_map(|part| part.node.as_ref())
     }
@@ -162,7 +166,7 @@ impl TrashRecord {
                 .is_some_and(|at_ms| at_ms <= now_ms())
     }
 
-    /// `None` unless it can be restored.
+    /// Converts the item to its API type. Returns `None` unless it can be restored.
     pub fn wire(&self, retention_ms: i64) -> Option<TrashItem> {
         let (kind, name, id) = match &self.vm {
             Some(vm) => (OrphanKind::Vm, &vm.name, vm.id.as_uuid()),
@@ -204,7 +208,7 @@ impl TrashRecord {
 }
 
 impl Store {
-    /// The items of a project or of all, oldest first within a project.
+    /// Returns the items of one project or of all projects, oldest first within each project.
     pub async fn trash(&self, project: Option<ProjectId>) -> Result<Vec<Stored<TrashRecord>>, StoreError> {
         self.list_all(&project.map_or_else(|| PREFIX.to_owned(), |project| format!("{PREFIX}{project}/")))
             .await
@@ -218,7 +222,7 @@ impl Store {
         self.get(&key(project, id)).await
     }
 
-    /// Checks that a project's trash has room for another item.
+    /// Checks that a project's trash quota allows another item.
     #[hearth_service::boxed]
     pub async fn admit_trash_item(&self, project: ProjectId) -> Result<(), ApiError> {
         let limits = self.limits(project).await?;
@@ -237,7 +241,8 @@ impl Store {
         .map_err(|error| error.hint("make room with `hearth trash purge`, or delete with `--purge`"))
     }
 
-    /// The write that records a deleted VM with its own root volume, unless its data was destroyed.
+    /// Returns the write that creates the item for a deleted VM and its root volume, or `None` if the data
+    /// was destroyed.
     pub(crate) async fn trashing_vm(&self, vm: &VmRecord) -> Result<Option<Op>, StoreError> {
         let Some(id) = vm.disks.trash_item else {
             return Ok(None);
@@ -252,7 +257,8 @@ impl Store {
         item.put().map(Some)
     }
 
-    /// The change that records a deleted volume, unless its data was destroyed.
+    /// Returns the writes that create the item for a deleted volume. They are empty if the data was
+    /// destroyed.
     pub(crate) async fn trashing_volume(&self, record: &VolumeRecord) -> Result<WriteSet, StoreError> {
         let volume = &record.volume;
         let mut change = WriteSet::default();
@@ -261,7 +267,7 @@ impl Store {
             return Ok(change);
         };
         change.writes.push(Op::put(SYNC_SIGNAL, ""));
-        // A VM's own root volume is part of that VM's item.
+        // A VM's root volume is already part of that VM's item.
         if volume.made && self.trash_item(record.project_id, id).await?.is_none() {
             let mut item = TrashRecord::new(id, record.project_id, TrashReason::Deleted);
             item.add_volume(record);
@@ -270,7 +276,7 @@ impl Store {
         Ok(change)
     }
 
-    /// Whether every disk of an item has left its former place.
+    /// Whether all disks of an item have been moved into the trash.
     pub async fn is_in_trash(&self, item: &TrashRecord) -> Result<bool, StoreError> {
         if let Some(vm) = &item.vm
             && self
@@ -292,12 +298,14 @@ impl Store {
         Ok(true)
     }
 
-    /// The deleted VM of an item, unless it exists again, also as an orphan. Its snapshots end with the item.
+    /// Returns an item's deleted VM, unless it exists again as a VM or an orphan. The snapshots of the
+    /// returned VM can be deleted with the item.
     async fn ended_vm<'a>(&self, item: &'a TrashRecord) -> Result<Option<&'a VmRecord>, StoreError> {
         let Some(vm) = item.vm.as_deref().filter(|_| item.reason == TrashReason::Deleted) else {
             return Ok(None);
         };
-        // The orphan first, so that an adoption in between is seen. That may be into another project, which matters for snapshots.
+        // Read the orphan first, so that a concurrent adoption is not missed. The VM may be adopted into
+        // another project, so search all projects if it has snapshots.
         if self.orphan(*vm.id.as_uuid()).await?.is_some() {
             return Ok(None);
         }
@@ -312,7 +320,7 @@ impl Store {
         Ok((!exists).then_some(vm))
     }
 
-    /// Writes an item if it is as it was read. One without entries is deleted.
+    /// Returns the guarded writes that replace an item. An item without entries is deleted.
     pub(crate) async fn changing_trash(
         &self,
         before: &Stored<TrashRecord>,
@@ -331,7 +339,8 @@ impl Store {
         change
             .writes
             .extend(begins_purge.then(|| Op::put(SYNC_SIGNAL, "")));
-        // A node that has not reported since a restore may have the VM. Its snapshots' records then go only with the item.
+        // A node that has not reported since a restore may still have the VM. In that case the snapshot
+        // records are kept until the item itself is deleted.
         if (begins_purge && self.awaited_nodes().await?.is_empty()
             || after.state == State::Purging && after.parts.is_empty())
             && let Some(vm) = self.ended_vm(after).await?
@@ -361,7 +370,7 @@ impl Store {
         .await
     }
 
-    /// Purges the expired items, and stops waiting for nodes that were removed.
+    /// Starts purging expired items, and stops waiting for entries on nodes that were removed.
     pub async fn expire_trash(&self, retention_ms: i64, leader: &Compare) -> Result<(), StoreError> {
         for before in self.trash(None).await? {
             let mut after = before.value.clone();

@@ -1,6 +1,7 @@
-//! Compares a node's trash with the records.
+//! Reconciles the trash records with the entries that a node reports.
 //!
-//! An entry that a node does not list may only be unmounted, so its item stays. A node reports explicitly what it has purged.
+//! An entry that a node does not list may merely be on unmounted storage, so its item is kept. A node reports
+//! explicitly which entries it has purged.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,13 +18,14 @@ use crate::time::now_ms;
 use crate::{Store, StoreError, Stored, keys, retry};
 
 const DOING: &str = "recording a node's trash";
-/// An item that no node has restored after this long is offered again.
+/// An item whose restore has not finished after this long becomes restorable again.
 const RESTORE_LIMIT_MS: i64 = 3_600_000;
 
+/// A node's report of its trash entries in one storage class.
 struct Listing<'a> {
     node: &'a Name,
     class: StorageClass,
-    /// Reason and used bytes, by item and disk.
+    /// Reason and used bytes, by item and disk. The reason is `None` if the node has purged the entry.
     entries: BTreeMap<(Uuid, Uuid), (Option<TrashReason>, u64)>,
     purged: &'a [String],
     retention_ms: i64,
@@ -34,6 +36,7 @@ impl Listing<'_> {
         part.class == self.class && part.node.as_ref().is_none_or(|node| node == self.node)
     }
 
+    /// Returns `item` as updated by this report.
     fn applied_to(&self, item: &TrashRecord) -> TrashRecord {
         let mut after = item.clone();
         after.parts.retain_mut(
@@ -70,7 +73,7 @@ impl Listing<'_> {
 }
 
 impl Store {
-    /// Records a node's report, and returns what it is to purge.
+    /// Applies a node's report and returns the entries that the node must purge.
     pub async fn sync_trash(
         &self,
         node: &Name,
@@ -134,7 +137,8 @@ impl Store {
             if !listing.entries.contains_key(&(item.id, part.disk)) && !self.is_in_trash(item).await? {
                 continue;
             }
-            // After a restore of Chainfire, a node that has not reported yet may have the VM, and still need its snapshots.
+            // After a restore of Chainfire, a node that has not reported yet may have the VM and still need
+            // its snapshots.
             let has_snapshots = item.vm.iter().any(|vm| !vm.snapshots.entries.is_empty());
             if has_snapshots && item.reason == TrashReason::Deleted && !self.awaited_nodes().await?.is_empty()
             {
@@ -166,8 +170,10 @@ impl Store {
         Ok(orders)
     }
 
-    /// Gives entries without a record to the owner of their VM or volume. They were overwritten, or are newer than a restored
-    /// backup. Returns the orders for those that have no owner and have expired.
+    /// Adds entries that have no record to `items`, in the project that owns their VM or volume. Such entries
+    /// hold disks that were overwritten, or are newer than a restored backup.
+    ///
+    /// Returns purge requests for expired entries that have no owner.
     async fn add_unknown(
         &self,
         listing: &Listing<'_>,
@@ -214,7 +220,7 @@ impl Store {
             .to_string();
             let vm = vms.iter().find(|vm| *vm.id.as_uuid() == disk);
             let volume = volumes.iter().find(|record| *record.id.as_uuid() == disk);
-            // The end of a deletion writes its own record.
+            // A deletion in progress creates the item itself when it finishes.
             let is_deleting = vm.is_some_and(|vm| vm.disks.trash_item == Some(id))
                 || volume.is_some_and(|record| record.volume.trash_item == Some(id.to_string()));
             if is_deleting || restores.iter().any(|source| source.entry == entry) {
@@ -237,7 +243,7 @@ impl Store {
             } else if now_ms() - created_at_ms(&id) > listing.retention_ms
                 && !self.trash(None).await?.iter().any(|item| item.value.id == id)
             {
-                // The second read catches a deletion that has ended since the first.
+                // The second read of the trash catches a deletion that finished after the first.
                 purges.push(Purge {
                     entry,
                     ..Purge::default()
