@@ -1,4 +1,8 @@
-//! The VMs of this node: their journal entries and the channels to their tasks, under one lock.
+//! The table of this node's VMs: their journal entries and the channels to their tasks, under one lock.
+//!
+//! Journal writes happen under that lock, so the epoch check of an assignment and its write are atomic. The
+//! highest epoch of a VM is retained after the VM is removed, so a stale assignment is still rejected after a
+//! deletion or a restart.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -20,7 +24,7 @@ use crate::shutdown::{self, Outcomes, ShutdownLimits};
 const MAX_VMS: usize = 4096;
 /// Capacity of a VM task's command queue.
 const MAX_COMMANDS: usize = 8;
-/// Timeout of a command that should be quick.
+/// Timeout for a VM's task to accept a command and reply to it.
 const COMMAND_LIMIT: Duration = Duration::from_secs(30);
 
 /// Why an assignment was rejected.
@@ -52,7 +56,7 @@ struct State {
     handles: BTreeMap<MachineId, Handle>,
     /// When the control plane last assigned each VM, on the guard's clock. Not journaled.
     assigned_ms: BTreeMap<MachineId, u64>,
-    /// The node is shutting down: a guest started now would outlive the agent.
+    /// Set while the node shuts down. No guest may start then, because it would outlive the agent.
     going_down: bool,
 }
 
@@ -123,6 +127,8 @@ impl VmTable {
     }
 
     /// Journals an assignment and passes it to the VM's task. Returns a mailbox if the VM has no task yet.
+    ///
+    /// Rejects an assignment whose epoch is lower than the highest one journaled for the VM.
     pub(crate) fn assign(
         &self,
         assignment: Assignment,
@@ -137,8 +143,9 @@ impl VmTable {
                 .as_ref()
                 .is_some_and(|e| e.gone && assignment.epoch <= e.highest_epoch);
         if removed {
-            // The control plane was restored from a backup. An empty disk under the old name would hide the loss, or run
-            // alongside the real VM on the node that it migrated to.
+            // The control plane was restored from a backup that predates the VM's removal. Recreating the VM
+            // with an empty disk would hide the data loss, or would run alongside the real VM on the node
+            // that it migrated to.
             let gone = Observed {
                 vm_id: assignment.vm_id.clone(),
                 epoch: assignment.epoch,
@@ -174,7 +181,8 @@ impl VmTable {
         };
         if known.as_ref() != Some(&entry) {
             match self.journal.put(&id, &entry) {
-                // A deletion must be able to free a full disk. After a crash the control plane repeats it.
+                // A deletion must work on a full disk, because it frees space. If the agent crashes before
+                // the deletion is done, the control plane sends it again.
                 Err(error) if assignment.delete && error.is_disk_full() => {}
                 journaled => journaled?,
             }
@@ -279,7 +287,7 @@ impl VmTable {
         true
     }
 
-    /// Journals that the guest has shut down and stays off.
+    /// Journals that the guest has shut down and must stay off. `None` clears that record.
     pub(crate) fn save_guest_off(&self, id: &MachineId, at: Option<(u64, u64)>) -> Result<(), JournalError> {
         self.change_entry(id, |entry| entry.guest_off = at)
     }
@@ -329,7 +337,10 @@ impl VmTable {
         console.ok_or(NoConsole)?.attach()
     }
 
-    /// Resets a VM once per action id, however often the action is delivered.
+    /// Resets a VM at most once per action id, even if the action is delivered repeatedly.
+    ///
+    /// The action is journaled before the reset and again with its outcome. If the agent crashes in between,
+    /// a redelivery returns an error instead of resetting the VM a second time.
     pub(crate) async fn reset_once(&self, action_id: &str, vm_id: &str, epoch: u64) -> Result<(), String> {
         match self.journal.action(action_id) {
             Some(ActionRecord {

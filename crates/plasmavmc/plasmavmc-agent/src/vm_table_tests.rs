@@ -1,4 +1,5 @@
-//! What the table of VMs accepts, remembers and counts as in use. No task runs.
+//! Tests of `VmTable` without VM tasks: which assignments it accepts, what it journals, and which images and
+//! volumes it reports as in use.
 
 use std::fs;
 use std::path::Path;
@@ -112,7 +113,11 @@ fn progress_outlasts_a_new_assignment_but_not_a_removal() {
     assert_eq!(stored().progress, progress);
 
     table.save_gone(&id()).unwrap();
-    assert_eq!(stored().assignment, None, "it has SSH keys and user data");
+    assert_eq!(
+        stored().assignment,
+        None,
+        "the assignment holds SSH keys and user data, so it must be erased"
+    );
     assert!(matches!(assign(&table, in_epoch(6)), Err(Refused::Removed)));
     assign(&table, in_epoch(7)).unwrap();
     assert_eq!(stored().progress, Progress::default());

@@ -1,4 +1,4 @@
-//! The owner of a VM against an imitated hypervisor: what is hard to bring about with a real one.
+//! Tests of the VM task against a fake hypervisor, for situations that are hard to reproduce with a real one.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -46,7 +46,7 @@ impl ImageStream for OnePiece {
     }
 }
 
-/// One node whose agent can be stopped and started again over the same host and folder.
+/// A node whose agent can be stopped and restarted with the same fake host and data directory.
 pub(crate) struct World {
     pub(crate) dir: tempfile::TempDir,
     pub(crate) host: FakeHost,
@@ -69,7 +69,7 @@ pub(crate) async fn start_node(dir: &std::path::Path, host: &FakeHost) -> (Arc<N
     start_node_with(dir, Arc::new(FakeHypervisor::new(host.clone()))).await
 }
 
-/// A node that keeps real disk files in `dir/vms`, for tests that start no guest.
+/// Starts a node that stores real disk files in `dir/vms`, for tests that start no guest.
 pub(crate) async fn node_with_disks(dir: &std::path::Path) -> Arc<Node> {
     let accelerator = Accelerator {
         kind: AcceleratorKind::Tcg,
@@ -126,7 +126,7 @@ async fn start_node_with(dir: &std::path::Path, hypervisor: Arc<dyn Hypervisor>)
 }
 
 impl World {
-    /// `None` where seed drives cannot be made.
+    /// Returns `None` if `genisoimage`, which builds the seed drives, is not installed.
     pub(crate) async fn new() -> Option<Self> {
         if std::process::Command::new("genisoimage")
             .arg("--version")
@@ -253,7 +253,8 @@ async fn lower_epochs_are_refused_also_after_a_restart_and_after_deletion() {
     assert_eq!(world.node.vms.ids(), []);
     world.restart().await;
     refuses(&world.node);
-    // A restored control plane assigns it again in the very epoch that it was removed in.
+    // A control plane that was restored from a backup assigns the VM again, in the epoch in which it was
+    // removed.
     let again = world.assign(wanted(Power::On));
     assert!(matches!(again, Err(Refused::Removed)), "{again:?}");
     world.observed(VmState::Gone).await;
@@ -363,7 +364,8 @@ async fn a_deaf_guest_is_ended_at_its_deadline_and_a_stop_can_be_taken_back() {
         .observed_with(VmState::Running, |o| o.observed_generation == 3)
         .await;
     assert_eq!(still.pid, running.pid);
-    // It obeys the button late: that is our doing, so it is started again.
+    // The guest reacts late to the power button. The agent caused this shutdown, so it starts the guest
+    // again.
     world.host.power_off(&id());
     world
         .observed_with(VmState::Running, |o| o.pid != running.pid)
@@ -378,7 +380,7 @@ async fn a_deaf_guest_is_ended_at_its_deadline_and_a_stop_can_be_taken_back() {
     world.observed(VmState::Stopped).await;
     assert!(
         asked.elapsed() >= Duration::from_secs(1),
-        "ended before its deadline"
+        "the guest was killed before its deadline"
     );
     assert!(world.host.running(&id()).is_none());
     world.stop_agent().await;
@@ -435,11 +437,11 @@ async fn an_action_has_one_effect_however_often_it_comes() {
     world.observed(VmState::Running).await;
     assert!(
         world.node.vms.reset_once("a2", "vm-1", 4).await.is_err(),
-        "a stale epoch"
+        "a reset in a stale epoch must fail"
     );
     assert!(
         world.node.vms.reset_once("a3", "vm-2", 5).await.is_err(),
-        "not here"
+        "a reset of an unknown VM must fail"
     );
     assert_eq!(world.host.resets(&id()), 1);
     world.stop_agent().await;
@@ -454,7 +456,8 @@ async fn what_is_not_assigned_any_more_is_left_alone_and_strangers_are_reported(
     assert!(world.host.running(&id()).is_some());
     assert_eq!(world.node.vms.ids(), [id()]);
     world.stop_agent().await;
-    // The journal is lost: the guest is nobody's. It is not touched.
+    // Without the journal, the guest has no assignment. The agent reports it as an orphan and leaves it
+    // running.
     std::fs::remove_dir_all(world.dir.path().join("journal")).unwrap();
     let (node, tasks) = start_node(world.dir.path(), &world.host).await;
     assert_eq!(node.orphans(), ["machine vm-1 has no assignment"]);
@@ -556,7 +559,7 @@ async fn a_rescue_takes_one_new_start_also_when_the_agent_ends_in_the_middle() {
     world.assign(rescue).unwrap();
     world.observed(VmState::Stopping).await;
     world.stop_agent().await;
-    // The next agent does not know that the button was pressed.
+    // The restarted agent does not know that its predecessor pressed the power button.
     world.host.power_off(&id());
     for _ in 0..2 {
         world.restart().await;

@@ -17,7 +17,7 @@ use crate::{ceph, disks};
 
 /// Maximum number of volume tasks.
 const MAX_TASKS: usize = 4096;
-/// Maximum number of them that run at once.
+/// Maximum number of volume tasks that run at once, counted separately for Ceph and for other storage.
 const MAX_CONCURRENT: usize = 4;
 const MAX_BACK_OFF: Duration = Duration::from_secs(30);
 
@@ -27,9 +27,11 @@ pub(crate) struct VolumeReconciler {
     node: Arc<Node>,
     tasks: Mutex<BTreeMap<String, watch::Sender<VolumeTask>>>,
     results: Mutex<BTreeMap<String, VolumeWorkResult>>,
+    /// Incremented whenever a result is stored, to wake subscribers.
     version: watch::Sender<u64>,
     slots: Semaphore,
-    /// Separate, so that an unreachable Ceph holds up no other volume.
+    /// Ceph volumes have their own semaphore, so that an unreachable Ceph cluster does not block other
+    /// volumes.
     ceph_slots: Semaphore,
 }
 
@@ -89,7 +91,7 @@ impl VolumeReconciler {
         lock(&self.results).clone()
     }
 
-    /// Changes whenever a result does.
+    /// Returns a receiver that is notified whenever a result is stored.
     pub(crate) fn subscribe(&self) -> watch::Receiver<u64> {
         self.version.subscribe()
     }
@@ -99,7 +101,7 @@ fn id_of(task: &VolumeTask) -> Option<&str> {
     task.volume.as_ref().map(|volume| volume.volume_id.as_str())
 }
 
-/// Runs until the request is withdrawn or the agent stops.
+/// Reconciles one volume until its request is withdrawn or the agent stops.
 async fn reconcile(reconciler: &VolumeReconciler, mut wanted: watch::Receiver<VolumeTask>) {
     let node = &reconciler.node;
     let mut failures = 0_u32;
@@ -116,7 +118,7 @@ async fn reconcile(reconciler: &VolumeReconciler, mut wanted: watch::Receiver<Vo
         };
         let result = tokio::select! {
             result = done => result,
-            // The next attempt picks up whatever this one left.
+            // A newer request cancels this attempt. The next attempt continues from whatever state it left.
             changed = wanted.changed() => {
                 if changed.is_err() {
                     return;
@@ -152,7 +154,8 @@ async fn reconcile(reconciler: &VolumeReconciler, mut wanted: watch::Receiver<Vo
     }
 }
 
-/// One attempt. `Err`: there is nothing to report.
+/// Executes the request once. A failure is reported inside the result. Returns `Err` only if the request
+/// names no volume.
 async fn attempt(node: &Node, task: &VolumeTask) -> Result<VolumeWorkResult, ()> {
     let volume = task.volume.as_ref().ok_or(())?;
     let mut result = VolumeWorkResult {

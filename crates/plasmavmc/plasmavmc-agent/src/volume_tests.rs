@@ -1,4 +1,5 @@
-//! Volumes of a VM against an imitated hypervisor and real files: guests that cling, agents that are cut off.
+//! Tests of a VM's volumes with a fake hypervisor and real files, including guests that do not release a
+//! volume and agents that are killed during an operation.
 
 use std::sync::Arc;
 
@@ -26,7 +27,6 @@ fn disk() -> DiskId {
     DiskId::try_from(volume(1, 1).volume_id).unwrap()
 }
 
-/// An assignment of a generation of its own.
 fn having(generation: u64, power: Power, volumes: Vec<Volume>) -> Assignment {
     let plain = wanted(power);
     Assignment {
@@ -40,6 +40,7 @@ fn having(generation: u64, power: Power, volumes: Vec<Volume>) -> Assignment {
     }
 }
 
+/// Waits until the VM is reported as running at `generation`, with a volume list that satisfies `fits`.
 async fn told(world: &World, generation: u64, fits: impl Fn(&Observed) -> bool) -> Observed {
     world
         .observed_with(VmState::Running, |seen| {
@@ -78,7 +79,8 @@ async fn a_running_guest_gets_a_volume_sees_it_grow_and_lets_go() {
     })
     .await;
 
-    // The next agent finds it plugged in, and a guest that clings is reported so.
+    // A restarted agent finds the volume still plugged in. It also reports a guest that refuses to release
+    // the volume.
     world.restart().await;
     told(&world, 3, |seen| seen.volumes.iter().any(|v| v.plugged)).await;
     world.host.clinging_guests(true);
@@ -88,7 +90,10 @@ async fn a_running_guest_gets_a_volume_sees_it_grow_and_lets_go() {
         seen.volumes[0].trouble.contains("did not release the volume"),
         "{seen:?}"
     );
-    assert_eq!(seen.volumes[0].epoch, 2, "as its note says");
+    assert_eq!(
+        seen.volumes[0].epoch, 2,
+        "the epoch comes from the volume's owner record"
+    );
     world.assign(having(5, Power::On, vec![volume(2, 3)])).unwrap();
     told(&world, 5, |seen| {
         seen.volumes.iter().all(|v| v.plugged && !v.kept)
@@ -100,7 +105,7 @@ async fn a_running_guest_gets_a_volume_sees_it_grow_and_lets_go() {
     assert_eq!(world.host.disks(&id()), []);
     assert_eq!(world.host.starts(), 1);
 
-    // At rest it is had at the next start.
+    // A volume that is attached to a stopped VM is plugged in at the next start.
     world
         .assign(having(7, Power::OffForced, vec![volume(4, 3)]))
         .unwrap();
@@ -169,7 +174,7 @@ async fn the_volume_of_a_stopped_vm_grows() {
             "{seen:?}"
         );
     }
-    // The report of an agent that died after growing it is not lost.
+    // If the agent dies after growing the volume, its successor still reports the new size.
     world.restart().await;
     reported(&world, 2, 3).await;
 
@@ -184,7 +189,7 @@ async fn the_volume_of_a_stopped_vm_grows() {
     );
     assert_eq!(volume_file::size(&path).await.unwrap(), Some(3 * MIB));
 
-    // A volume that is detached is no longer listed, and so is released.
+    // A detached volume disappears from the report, which tells the control plane that it is released.
     world.assign(having(4, Power::OffForced, Vec::new())).unwrap();
     let released =
         |seen: &Observed| seen.observed_generation == 4 && seen.volumes_known && seen.volumes.is_empty();
@@ -212,7 +217,7 @@ async fn what_another_has_opened_later_is_not_opened_and_the_guest_goes_on_witho
     world.stop_agent().await;
 }
 
-/// An agent on a runtime of its own, so that it can be cut off wherever it is.
+/// Starts an agent on its own runtime, so that the test can kill it at any await point.
 async fn agent_of_its_own(world: &mut World) -> Runtime {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
@@ -241,7 +246,7 @@ async fn an_agent_cut_off_anywhere_leaves_one_volume_plugged_or_none() {
         world.stop_agent().await;
         let first = agent_of_its_own(&mut world).await;
         {
-            // The VM's task begins there, too.
+            // Enter the agent's runtime, so that the VM's task is spawned on it too.
             let _inside = first.enter();
             world.assign(having(1, Power::On, Vec::new())).unwrap();
         }

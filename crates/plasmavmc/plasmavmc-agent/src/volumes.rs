@@ -1,11 +1,13 @@
-//! The files of volumes on this node: claimed, made, measured, removed.
+//! Claims, creates, grows and removes the files of volumes on this node.
 //!
-//! A volume has a folder of its own: `disk.qcow2`, `lock`, `owner.json`. Whoever is about to open the disk takes the lock,
-//! and leaves a note with his epoch and node, synced, before he opens it; the rule is
-//! `plasmavmc_core::fence::may_open`. The lock is held for the length of the work, or until a QEMU that has been given
-//! the disk has it open: from then on QEMU's own lock of the image keeps others away.
+//! Each volume has its own directory with `disk.qcow2`, `lock` and `owner.json`. Before an agent opens the
+//! disk, it takes the lock and durably writes an owner record with its epoch and node.
+//! `plasmavmc_core::fence::may_open` decides whether it may do so. The lock is held until the operation ends,
+//! or until the QEMU process that was given the disk has opened it. From then on, QEMU's own image lock
+//! excludes other users.
 //!
-//! A directory is taken for the shared one only while it bears the mark [`MARK`]: an empty mount point does not.
+//! The shared directory is used only while it contains the marker file [`MARK`], so that an empty mount point
+//! is not mistaken for it.
 
 pub(crate) mod pools;
 mod rbd;
@@ -30,18 +32,19 @@ use tokio::time::Instant;
 
 use crate::ceph::{self, Ceph, CephError};
 
-/// The file that says: this is the directory that every node sees.
+/// Marker file that identifies the directory shared by all nodes.
 pub(crate) const MARK: &str = ".hearth-shared";
 pub(crate) const DISK: &str = "disk.qcow2";
 const LOCK: &str = "lock";
 pub(crate) const NOTE: &str = "owner.json";
-/// Marks a copy that is not known to be the volume. A claim in a later epoch removes it.
+/// Marker file of a copy that is not yet known to have become the volume. A claim in a later epoch removes
+/// the marker.
 pub(crate) const INCOMING: &str = "incoming";
-/// How long a volume may be locked by somebody who is just about to be done.
+/// How long a claim waits for another holder to release the volume's lock.
 const LOCK_LIMIT: Duration = Duration::from_secs(2);
 const LOCK_POLL: Duration = Duration::from_millis(20);
 
-/// Why a volume cannot be had.
+/// Why a volume cannot be claimed or used.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum VolumeError {
     #[error("this node has no storage class `{0}`")]
@@ -76,7 +79,8 @@ pub(crate) enum VolumeError {
 }
 
 impl VolumeError {
-    /// Whether the data is missing or unreadable, so that only new contents help.
+    /// Whether the data is missing or unreadable, so that the volume is usable only after its contents are
+    /// replaced.
     pub(crate) const fn is_lost(&self) -> bool {
         matches!(
             self,
@@ -90,7 +94,7 @@ impl VolumeError {
     }
 }
 
-/// Where this node keeps volumes.
+/// The volume storage of this node: the local directory, the shared directory, storage pools and Ceph.
 #[derive(Debug)]
 pub(crate) struct Volumes {
     node: String,
@@ -101,24 +105,27 @@ pub(crate) struct Volumes {
     fail_points: FailPoints,
 }
 
-/// A volume that nobody else may open while this is held.
+/// An exclusive claim on a volume. It holds the volume's lock file until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Claimed {
     folder: PathBuf,
     _lock: Flock<File>,
 }
 
-/// A copy on its way.
+/// The paths for cloning a volume, with the claim on the new volume.
 #[derive(Debug)]
 pub(crate) struct Copying {
     pub(crate) source: DiskId,
+    /// The source volume's disk file.
     pub(crate) from: PathBuf,
+    /// The temporary file that the copy is written to.
     pub(crate) part: PathBuf,
+    /// The new volume's disk file.
     pub(crate) file: PathBuf,
     _claimed: Claimed,
 }
 
-/// A volume whose file is there.
+/// A claimed volume that is ready to be opened.
 #[derive(Debug)]
 pub(crate) struct Ready {
     pub(crate) disk: VolumeDisk,
@@ -154,7 +161,7 @@ impl Volumes {
             .collect()
     }
 
-    /// The class, the pool and the directory of all storage that this node has now.
+    /// Returns the class, pool and root directory of each storage location that is currently available.
     pub(crate) fn roots(&self) -> Vec<(String, String, PathBuf)> {
         let classes = self.classes().into_iter().map(|class| (class, String::new()));
         let all = classes.chain(self.pools.keys().map(|pool| ("local".to_owned(), pool.clone())));
@@ -162,12 +169,12 @@ impl Volumes {
             .collect()
     }
 
-    /// Why the shared directory would lose its volumes.
+    /// Returns why the shared directory is not permanent storage, or `None` if it is.
     pub(crate) fn shared_volatility(&self) -> Option<Volatility> {
         Volatility::relative_to(self.shared.as_ref()?, self.local.parent()?)
     }
 
-    /// Where the files of a class are, mounted or not.
+    /// Returns the directory for a class's volumes, without checking that it is mounted.
     pub(crate) fn directory_of(&self, class: &str) -> Option<PathBuf> {
         match class {
             "local" => Some(self.local.clone()),
@@ -186,7 +193,7 @@ impl Volumes {
         }
     }
 
-    /// Where a volume is that somebody else may have open. Nothing is claimed.
+    /// Returns the location of a volume's disk without claiming it. Another process may have the disk open.
     pub(crate) fn disk(&self, volume: &Volume) -> Result<VolumeDisk, VolumeError> {
         let id = DiskId::try_from(volume.volume_id.clone())?;
         let path = self
@@ -213,13 +220,14 @@ impl Volumes {
         Ok(())
     }
 
-    /// Claims a volume in its epoch, unless it is missing.
+    /// Claims a volume in its epoch. Fails if the volume's files are missing.
     pub(crate) async fn claim(&self, volume: &Volume) -> Result<Claimed, VolumeError> {
         self.check_present(volume)?;
         self.claim_directory(volume).await
     }
 
-    /// Claims a copy that has become the volume, so that no order to discard it, replayed from a backup, has any effect.
+    /// Claims a copy that has become the volume. This removes its `INCOMING` marker, so that a control plane
+    /// restored from a backup cannot discard the copy by repeating an old request.
     pub(crate) async fn confirm_copy(&self, volume: &Volume) -> Result<(), VolumeError> {
         if self
             .disk(volume)
@@ -230,7 +238,7 @@ impl Volumes {
         Ok(())
     }
 
-    /// Claims a volume whose contents are about to be replaced, so they may be missing.
+    /// Claims a volume whose contents are about to be replaced, without checking that its files exist.
     pub(crate) async fn claim_for_import(&self, volume: &Volume) -> Result<Ready, VolumeError> {
         let claimed = self.claim_directory(volume).await?;
         Ok(Ready {
@@ -240,6 +248,10 @@ impl Volumes {
         })
     }
 
+    /// Locks the volume's directory and records this node as the owner in the volume's epoch.
+    ///
+    /// The owner record is checked and written under the lock, and is durable before the claim is returned. A
+    /// request from an earlier epoch is therefore rejected afterwards, even after a crash.
     async fn claim_directory(&self, volume: &Volume) -> Result<Claimed, VolumeError> {
         let id = DiskId::try_from(volume.volume_id.clone())?;
         let folder = self.pool_root(&volume.class, &volume.pool)?.join(id.as_str());
@@ -249,7 +261,7 @@ impl Volumes {
         {
             return Err(VolumeError::Volatile(why));
         }
-        // Nobody else looks inside, whatever the mode of the shared directory is.
+        // The directory is private regardless of the mode of the shared directory.
         let made = durable::create_dir_all(&folder, durable::PRIVATE_DIR);
         made.map_err(VolumeError::io("make", &folder))?;
         let path = folder.join(LOCK);
@@ -274,7 +286,7 @@ impl Volumes {
                             .map_err(VolumeError::io("remove", &folder))?;
                         let bytes = serde_json::to_vec(&us)
                             .map_err(|error| VolumeError::io("write", &path)(io::Error::other(error)))?;
-                        // Readable as the umask allows: other nodes read it.
+                        // Other nodes read the record, so only the umask restricts its mode.
                         durable::write(&folder.join(NOTE), &bytes, 0o666)
                             .map_err(VolumeError::io("write", &folder))?;
                     }
@@ -295,7 +307,7 @@ impl Volumes {
         }
     }
 
-    /// Where a copy of another volume is made, and where it goes then; claimed.
+    /// Claims a volume that is to be cloned from another one, and returns the paths for the copy.
     pub(crate) async fn copying(&self, volume: &Volume) -> Result<Copying, VolumeError> {
         let source = DiskId::try_from(volume.source_id.clone())?;
         let from = self
@@ -312,7 +324,8 @@ impl Volumes {
         })
     }
 
-    /// Claims a volume and makes it as it is wanted, while nobody has it open.
+    /// Claims a volume, creates it if it is new, and grows it to the requested size. No other process may
+    /// have it open.
     pub(crate) async fn ready(
         &self,
         volume: &Volume,
@@ -359,7 +372,8 @@ impl Volumes {
             .exists())
     }
 
-    /// The epoch in which a volume was last claimed here, as its note says.
+    /// Returns the highest epoch in the volume's owner records on this node's storage, or 0 if there is no
+    /// readable record.
     pub(crate) fn noted_epoch(&self, id: &DiskId) -> u64 {
         let roots = [
             Some(self.local.clone()),
@@ -386,7 +400,7 @@ pub(crate) fn check_layers(top: &Path) -> Result<(), VolumeError> {
         }
         _ => None,
     };
-    // Twice, because a merge may have removed a layer between the reads of two headers.
+    // Check twice, because a concurrent merge may remove a layer between the reads of two headers.
     missing().and_then(|_| missing()).map_or(Ok(()), Err)
 }
 
@@ -487,7 +501,10 @@ mod tests {
                 .size_bytes,
             3 << 20
         );
-        assert!(a.remove(&volume(1, "local", 0)).await.is_err(), "it came late");
+        assert!(
+            a.remove(&volume(1, "local", 0)).await.is_err(),
+            "the epoch is stale"
+        );
         a.remove(&volume(3, "local", 0)).await.unwrap();
         a.remove(&volume(3, "local", 0)).await.unwrap();
         assert_eq!(fs::read_dir(dir.path().join("a/volumes")).unwrap().count(), 0);

@@ -4,9 +4,10 @@
 //!   claim ──> fence ──> QEMU opens the image, without a running guest ──> confirm ──> the guest may write
 //! ```
 //!
-//! RBD's exclusive lock is cooperative: it passes to any client that asks. So a new holder blocklists the clients of earlier ones, and
-//! `confirm` catches a holder that was overtaken between its claim and its open. Either it sees the later claim there, or the later
-//! holder sees its client record.
+//! RBD's exclusive lock is cooperative: it passes to any client that requests it. A new holder therefore
+//! blocklists the clients of earlier holders. `confirm` covers a holder that is superseded between its claim
+//! and its open: either that holder sees the later claim in `confirm`, or the later holder sees its client
+//! record and blocklists the client.
 
 mod owners;
 
@@ -51,7 +52,7 @@ pub(crate) struct Ceph {
     node: String,
     /// The error of the last probe.
     outage: Mutex<Option<String>>,
-    /// Counts the inventory reports begun, so that a newer one ends the retries of an older one.
+    /// Number of inventory reports started. A report stops retrying once a newer one has started.
     pub(crate) inventories: AtomicU64,
 }
 
@@ -82,7 +83,8 @@ impl Ceph {
         self.outage.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Probes Ceph for ever. A guest's I/O only stalls when Ceph is down, so nothing else would tell why.
+    /// Probes Ceph periodically and never returns. When Ceph is down, guest I/O stalls without an error, so
+    /// only this probe reveals the cause.
     pub(crate) async fn monitor(&self) {
         loop {
             let outage = self.pool.probe().await.err().map(|error| chain(&error));
@@ -107,7 +109,7 @@ impl Ceph {
         }
     }
 
-    /// The volume's owner records, unless they show that this node's epoch is stale.
+    /// Returns the volume's owner records, or an error if they show that this node's epoch is stale.
     async fn checked_records(&self, volume: &Volume) -> Result<Vec<Record>, CephError> {
         let lines = self.pool.owner_records().await?.into_iter();
         let records = lines
@@ -118,7 +120,9 @@ impl Ceph {
         Ok(records)
     }
 
-    /// Records this node as the holder in the volume's epoch. Affects no client.
+    /// Records this node as the holder in the volume's epoch. Does not blocklist any client.
+    ///
+    /// The records are checked again after the write, to detect a concurrent claim.
     pub(crate) async fn claim(&self, volume: &Volume) -> Result<(), CephError> {
         let claim = self.record(volume, None);
         if !self.checked_records(volume).await?.contains(&claim) {
@@ -130,7 +134,8 @@ impl Ceph {
 
     /// Blocklists every client of a claimed volume. No guest of this node may have it open.
     pub(crate) async fn fence(&self, volume: &Volume) -> Result<(), CephError> {
-        // Watchers first: if the epoch is still current afterwards, none of them is a later holder's.
+        // List the watchers before checking the epoch. If the epoch is still current afterwards, none of them
+        // belongs to a later holder.
         let mut clients = BTreeSet::from_iter(self.image(&volume.volume_id)?.watchers().await?);
         let records = self.checked_records(volume).await?;
         let claim = self.record(volume, None);
@@ -139,7 +144,7 @@ impl Ceph {
         self.evict(volume, &clients, obsolete.collect()).await
     }
 
-    /// Blocklists the source of a live migration, and records the client of the guest that has arrived.
+    /// Blocklists the source of a live migration, and records the client of the migrated guest.
     pub(crate) async fn take_over(&self, volume: &Volume) -> Result<(), CephError> {
         let records = self.checked_records(volume).await?;
         let us = self.record(volume, None).owner;
@@ -149,6 +154,8 @@ impl Ceph {
         self.confirm(volume).await
     }
 
+    /// Blocklists `clients`, then removes the `obsolete` records. In this order, a crash never loses the
+    /// record of a client that still has to be blocklisted.
     async fn evict(
         &self,
         volume: &Volume,
@@ -169,7 +176,7 @@ impl Ceph {
         Ok(())
     }
 
-    /// Records the client that has just opened the volume. It may write only if this succeeds.
+    /// Records the client that has just opened the volume. The client may write only if this succeeds.
     pub(crate) async fn confirm(&self, volume: &Volume) -> Result<(), CephError> {
         let watchers = self.image(&volume.volume_id)?.watchers().await?;
         // A stale holder must not record a later holder's client as its own.

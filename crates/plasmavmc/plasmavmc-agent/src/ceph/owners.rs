@@ -1,28 +1,28 @@
-//! The owner records of RBD volumes, and whom a new holder must blocklist.
+//! The owner records of RBD volumes, which determine the clients that a new holder must blocklist.
 //!
 //! ```text
 //!   VOLUME EPOCH NODE           the node has claimed the volume in that epoch
 //!   VOLUME EPOCH NODE ADDRESS   and the Ceph client at that address has opened it
 //! ```
 //!
-//! Records are only added and removed, never changed, so two claims cannot overwrite each other: each writes its record and then
-//! reads all of them, and the lower epoch gives up.
+//! Records are only added and removed, never changed, so two claims cannot overwrite each other. Each
+//! claimant writes its record and then reads all records, and the one with the lower epoch gives up.
 
 use std::collections::BTreeSet;
 use std::fmt;
 
 use plasmavmc_core::fence::{OpenRefused, Owner, may_open};
 
-/// One owner record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Record {
     pub(super) volume: String,
     pub(super) owner: Owner,
+    /// The address of the Ceph client that opened the volume. `None` in the record of a claim.
     pub(super) client: Option<String>,
 }
 
 impl Record {
-    /// `None` for a line that this build did not write.
+    /// Parses a record. Returns `None` unless the line has exactly the format that this version writes.
     pub(super) fn parse(line: &str) -> Option<Self> {
         let mut words = line.split(' ');
         let record = Self {
@@ -39,20 +39,22 @@ impl Record {
 
 impl fmt::Display for Record {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Padded, so that a listing in pages reaches a later epoch after the records that it replaces.
+        // The epoch is zero-padded so that records sort by epoch. A paginated listing then reaches a later
+        // epoch after the records that it replaces.
         write!(f, "{} {:020} {}", self.volume, self.owner.epoch, self.owner.node)?;
         self.client.iter().try_for_each(|client| write!(f, " {client}"))
     }
 }
 
-/// Refuses `us` if a later epoch, or another node in the same one, has claimed the volume.
+/// Rejects `us` if the volume was claimed in a later epoch, or by another node in the same epoch.
 pub(super) fn check(records: &[Record], us: &Owner) -> Result<(), OpenRefused> {
     let mut newest_first = records.iter().rev();
     newest_first.try_for_each(|record| may_open(Some(&record.owner), us, true))
 }
 
-/// The clients of other nodes. They may be cut off from Ceph, and so be no watchers, yet return later. This node's earlier clients
-/// are not among them: the agent has seen them close the volume or exit.
+/// Returns the recorded clients of other nodes. Such a client may be disconnected from Ceph, and so missing
+/// from the image's watchers, and still reconnect later. This node's earlier clients are excluded, because
+/// the agent has seen them close the volume or exit.
 pub(super) fn foreign_clients(records: &[Record], us: &Owner) -> BTreeSet<String> {
     let foreign = records.iter().filter(|record| record.owner.node != us.node);
     foreign.filter_map(|record| record.client.clone()).collect()

@@ -1,8 +1,9 @@
 //! The files that a migration or a move copies: snapshot layers, firmware state, and the active layer unless a guest has it open.
 //!
-//! They are sent in the order of the [`Manifest`]. Each is a series of extents (offset, length, bytes) that ends with an empty
-//! one at the file's length. Zeros are left out. Nothing on the target counts until the arrival is journaled, and an
-//! interrupted copy is deleted, so files are written in place.
+//! The files are sent in the order of the [`Manifest`]. Each file is a series of extents (offset, length,
+//! bytes) that ends with an empty extent at the file's length. Extents of zeros are omitted. The target
+//! writes the files in place, because it does not use them until their arrival is journaled, and it deletes
+//! an interrupted copy.
 
 use std::io::{self, SeekFrom};
 use std::path::{Component, Path, PathBuf};
@@ -27,28 +28,31 @@ const SYNC_BYTES: usize = 256 << 20;
 type Reader<'a> = &'a mut (dyn AsyncRead + Send + Unpin);
 type Writer<'a> = &'a mut (dyn AsyncWrite + Send + Unpin);
 
-/// What is copied.
+/// The list of files that a copy transfers, and what the target must create after receiving them.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Manifest {
-    /// Relative to the VM's directory.
+    /// Paths relative to the VM's directory.
     files: Vec<PathBuf>,
     state_files: Vec<String>,
-    /// For a live migration: the layer below the active one, and the size of the disk.
+    /// For a disk whose active layer is mirrored: the name of the layer below the active one, and the size of
+    /// the disk.
     parent: Option<(String, u64)>,
-    /// For the mirror of a disk without frozen layers: its size.
+    /// For a mirrored disk without frozen layers: the size of the empty file that the target creates.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     blank_bytes: Option<u64>,
-    /// On the source of a live migration: what is sent in the place of an active layer that has no backing file.
+    /// Set on the source of a live migration if the active layer has no backing file: an empty qcow2 image
+    /// that is sent instead of that layer.
     #[serde(skip)]
     empty_active: Option<Vec<u8>>,
 }
 
 impl Manifest {
-    /// What QEMU does not send itself; `None` if there is nothing. It does send the firmware state in use, but the target writes
-    /// UEFI variables only when the guest resumes, and the state of a device that is turned off is not sent at all.
+    /// Returns the manifest for a live migration, which lists what QEMU does not send itself, or `None` if
+    /// there is nothing. QEMU does send the firmware state in use, but the target writes UEFI variables only
+    /// when the guest resumes, and QEMU does not send the state of a disabled device at all.
     ///
-    /// QEMU mirrors only what the active layer holds, so the target's must lie on the same chain. By default it lies on the VM's
-    /// image, which is wrong for a restored disk.
+    /// QEMU mirrors only the contents of the active layer, so the target's active layer must have the same
+    /// backing chain. By default it is backed by the VM's image, which is wrong for a restored disk.
     pub(crate) async fn of_running(root: &LayeredDisk) -> Result<Option<Self>, MigrationError> {
         let mut manifest = Self {
             files: root.frozen_files()?,
@@ -62,7 +66,8 @@ impl Manifest {
                 .first()
                 .map(|layer| (layer.to_string(), chain.size_bytes));
             if chain.files() == 1 {
-                // As the last file, so that targets of older releases take it too.
+                // The empty layer is sent as the last file, so that targets running older releases accept it
+                // too.
                 manifest.files.extend(root.active.file_name().map(PathBuf::from));
                 manifest.empty_active = Some(empty_layer(root, chain.size_bytes).await?);
             }
@@ -70,7 +75,8 @@ impl Manifest {
         Ok(Some(manifest).filter(|manifest| !manifest.files.is_empty() || !manifest.state_files.is_empty()))
     }
 
-    /// The files of a disk that is to be a volume. The active layer of an open one is left to a mirror.
+    /// Returns the manifest for a disk that becomes a volume on the target. If a guest has the disk open, its
+    /// active layer is omitted and must be mirrored.
     pub(crate) fn of_volume(disk: &LayeredDisk, is_open: bool) -> Result<Self, HypervisorError> {
         let chain = Chain::read(&disk.active)?;
         let mut manifest = Self {
@@ -89,7 +95,7 @@ impl Manifest {
         self.parent.is_some() || self.blank_bytes.is_some()
     }
 
-    /// Sends and receives on this node.
+    /// Copies the files within this node, through an in-memory pipe. Returns their total length.
     pub(crate) async fn copy(
         &self,
         from: &LayeredDisk,
@@ -105,9 +111,10 @@ impl Manifest {
         .0)
     }
 
+    /// Returns the manifest for a stopped VM: all layers, including the active one, and the firmware state.
     pub(crate) fn of_stopped(root: &LayeredDisk) -> Result<Self, HypervisorError> {
         let mut files = root.frozen_files()?;
-        // A VM that has never run, or boots from a volume, has none.
+        // A VM that has never run, or that boots from a volume, has no active layer.
         files.extend(
             root.active
                 .file_name()
@@ -121,7 +128,8 @@ impl Manifest {
         })
     }
 
-    /// Sends the files and returns their total length. `progress` gets the bytes done and the bytes left.
+    /// Sends the files and returns their total length. `progress` is called with the bytes sent and the bytes
+    /// remaining.
     pub(crate) async fn send(
         &self,
         root: &LayeredDisk,
@@ -153,7 +161,8 @@ impl Manifest {
                 offset += read as u64;
                 done += read as u64;
                 if reported.elapsed() >= PROGRESS_INTERVAL {
-                    // Shows the target that a long run of zeros is not a stall.
+                    // Send the extent even if it is all zeros, so that the target does not mistake a long run
+                    // of zeros for a stall.
                     write_extent(to, offset - read as u64, bytes).await?;
                     progress(done, total.saturating_sub(done));
                     reported = Instant::now();
@@ -174,7 +183,8 @@ impl Manifest {
         Ok(done)
     }
 
-    /// Receives the files durably and makes them the VM's disk. `image` is this node's base of a root disk.
+    /// Receives the files, syncs them and assembles the disk from them. For a root disk, `image` is this
+    /// node's copy of its base image.
     pub(crate) async fn receive(
         &self,
         root: &LayeredDisk,
@@ -206,7 +216,8 @@ impl Manifest {
     }
 }
 
-/// A qcow2 file without data or backing file. Even that of the largest disk fits one extent.
+/// Returns the bytes of a qcow2 file without data or backing file. They fit in one extent even for the
+/// largest disk.
 async fn empty_layer(root: &LayeredDisk, size_bytes: u64) -> Result<Vec<u8>, MigrationError> {
     let path = root.active.with_extension("empty");
     volume_file::empty(&path, size_bytes).await?;
@@ -239,7 +250,7 @@ async fn receive_file(path: &Path, from: Reader<'_>) -> Result<(), MigrationErro
             }
             file.seek(SeekFrom::Start(offset)).await?;
             file.write_all(&bytes).await?;
-            // Tokio reports the error of a write only here.
+            // Tokio reports a failed write only on flush.
             file.flush().await?;
             unsynced += bytes.len();
             if unsynced >= SYNC_BYTES {

@@ -1,5 +1,6 @@
-//! The port on which other agents reach this one. It is open only while a guest, a volume or a replica is expected, and gives each
-//! connection to the one that its first message names.
+//! The TCP port on which other agents connect to this one. It is open only while this node expects a guest, a
+//! volume or a replica. Each connection is routed to a [`Listener`] by the peer's identity and the VM or task
+//! id in its first message.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,13 +23,15 @@ use crate::error::MigrationError;
 use crate::node::Node;
 
 const MAX_HANDSHAKES: usize = 64;
-/// Connections that wait for one listener: a migration opens one for each disk at once.
+/// Maximum number of connections queued for one listener. A migration opens one connection per disk, all at
+/// once.
 const MAX_QUEUED: usize = 16;
 const ACCEPT_PAUSE: std::time::Duration = std::time::Duration::from_millis(100);
 
 /// A connection and its first message.
 type Greeted = (PeerStream, Value);
 
+/// The listening socket and routing table that all `Listener`s of a node share.
 #[derive(Debug, Default)]
 pub(crate) struct Port {
     state: Mutex<State>,
@@ -39,11 +42,11 @@ pub(crate) struct Port {
 struct State {
     /// Set while the port is open.
     address: Option<SocketAddr>,
-    /// By the peer's identity and the id of the VM or task.
+    /// The listeners, keyed by the peer's identity and the id of the VM or task.
     expected: BTreeMap<(String, String), mpsc::Sender<Greeted>>,
 }
 
-/// The connections of one node for one VM or task.
+/// Receives the connections that one peer node opens for one VM or task.
 #[derive(Debug)]
 pub(crate) struct Listener {
     port: Arc<Port>,
@@ -123,7 +126,7 @@ impl Port {
                 },
             }
         };
-        // Under the lock, so that the next listener can bind the same port.
+        // Close the socket while holding the lock, so that the next listener can bind the same port.
         drop(socket);
         state.address = None;
     }
@@ -158,7 +161,8 @@ impl Port {
     }
 }
 
-/// Listens on `migration_listen`, else on the cluster network, else on the address that reaches the control plane.
+/// Binds to `migration_listen` if it is set, otherwise to the cluster network's address, otherwise to the
+/// address that reaches the control plane.
 async fn bind(config: &AgentConfig) -> io::Result<TcpListener> {
     let address = match (config.migration_listen, config.lan) {
         (Some(address), _) => address,

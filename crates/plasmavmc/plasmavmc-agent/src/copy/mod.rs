@@ -1,5 +1,5 @@
-//! What migrations, disk moves and replication share: connections between agents, the copy of a disk's files, and waiting for
-//! the mirror of its active layer.
+//! Code shared by migrations, disk moves and replication: connections between agents, copying a disk's files,
+//! and waiting for the mirror of its active layer.
 
 pub(crate) mod files;
 pub(crate) mod listener;
@@ -27,7 +27,7 @@ pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 const MIRROR_POLL: Duration = Duration::from_millis(20);
 
-/// Gets the bytes done and the bytes left.
+/// Progress callback. Its arguments are the bytes copied and the bytes remaining.
 pub(crate) type Report<'a> = &'a (dyn Fn(u64, u64) + Sync);
 
 pub(crate) async fn with_timeout<T, E>(
@@ -67,7 +67,7 @@ pub(crate) async fn read_message<T: DeserializeOwned>(from: &mut (impl AsyncRead
     Ok(serde_json::from_slice(&bytes)?)
 }
 
-/// Connects to a [`listener::Listener`] of the node `peer`.
+/// Connects to a [`listener::Listener`] on the node `peer` and sends `greeting` as the first message.
 pub(crate) async fn dial(
     node: &Node,
     peer: &str,
@@ -85,7 +85,8 @@ pub(crate) async fn dial(
     .await
 }
 
-/// Reports the progress of a copy by QEMU now and then, and fails once it makes none.
+/// Monitors a copy that QEMU performs: reports its progress periodically, and fails if the copy stops making
+/// progress.
 pub(crate) struct Watch<'a> {
     report: Report<'a>,
     convergence: Convergence,
@@ -114,7 +115,7 @@ impl<'a> Watch<'a> {
     }
 }
 
-/// Returns the bytes copied once all mirrors have caught up.
+/// Waits until all mirrors have caught up, and returns the number of bytes copied.
 pub(crate) async fn mirrored(mirrors: &mut dyn Mirrors, report: Report<'_>) -> Result<u64, MigrationError> {
     let mut watch = Watch::new(report);
     loop {

@@ -41,10 +41,10 @@ pub(crate) async fn connect(
     Ok(stream.into())
 }
 
-/// Performs the TLS handshake on an accepted connection.
+/// Performs the TLS handshake on an accepted connection, and returns the stream and the peer's identity path.
 ///
 /// # Errors
-/// If the peer is none of `expected`. Otherwise it is returned too.
+/// If the handshake fails or the peer is not in `expected`.
 pub(crate) async fn accept(
     tcp: TcpStream,
     identity: &Identity,
@@ -58,6 +58,8 @@ pub(crate) async fn accept(
     Ok((stream.into(), peer))
 }
 
+/// Returns the peer's identity path if the peer is in `expected`, belongs to this trust domain and has not
+/// been removed from the cluster.
 fn check(
     identity: &Identity,
     certificates: Option<&[CertificateDer<'_>]>,

@@ -22,7 +22,8 @@ const INFO_TIMEOUT: Duration = Duration::from_secs(5);
 const REGISTRATION_POLLS: u32 = 60;
 const REGISTRATION_POLL: Duration = Duration::from_millis(50);
 
-/// Serves a call in a task of its own. Calls that wait for a guest are limited for each guest, and the others are quick.
+/// Serves a call in its own task. The number of tasks needs no global limit: calls that wait for a guest are
+/// limited per guest, and the others finish quickly.
 pub(crate) fn serve(node: &Arc<Node>, hub: &CurrentHub, call: GuestCall) {
     let Some(channel) = hub.get() else { return };
     let tasks = &node.tasks;
@@ -83,7 +84,8 @@ async fn respond(node: &Arc<Node>, call: GuestCall) -> Result<GuestReply, GuestE
             reply.history = Some(history.map_err(GuestError::History)?);
         }
         Request::Info(_) => {
-            // A VM's task reports its guest as running just before it registers it.
+            // A VM's task reports its guest as running just before it registers the guest, so wait briefly
+            // for the registration.
             for _ in 0..REGISTRATION_POLLS {
                 if node.guests.get(&id()?).is_ok() {
                     break;
@@ -147,7 +149,8 @@ impl Guest {
         report
     }
 
-    /// Fills in what the guest agent reports. It may have any of the commands disabled.
+    /// Fills `report` with what the guest agent returns. Errors after the ping are ignored, because the guest
+    /// may have disabled any of these commands.
     async fn describe(&self, report: &mut GuestReport) -> Result<(), GuestError> {
         let mut agent = self.agent().await?;
         agent.ping().await?;

@@ -1,7 +1,8 @@
-//! Commands in a guest: their timeouts, and their results, which the guest agent returns only once.
+//! Runs commands in a guest, enforces their timeouts, and caches their results, which the guest agent returns
+//! only once.
 //!
-//! A command is known by its process id in the guest. So it can still be polled and killed after this agent has restarted or
-//! the VM has migrated; only its timeout is then left to the client.
+//! A command is identified by its process id in the guest, so it can still be polled and killed after this
+//! agent has restarted or the VM has migrated. In those cases only the client enforces its timeout.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -14,22 +15,23 @@ use tokio::time::{Instant, sleep};
 
 use super::{Guest, GuestError, lock};
 
-/// Commands of one guest whose result has not been collected.
+/// Maximum number of commands per guest whose result has not been collected.
 const MAX_RUNNING: usize = 64;
-/// Results are kept within these limits, for clients that poll late or repeat a request.
+/// Limits of the result cache, which serves clients that poll late or repeat a request.
 const MAX_RESULTS: usize = 64;
 const MAX_RESULT_BYTES: usize = 2 * MAX_OUTPUT_BYTES;
 const RETENTION: Duration = Duration::from_secs(600);
 const FIRST_POLL: Duration = Duration::from_millis(10);
 const SLOWEST_POLL: Duration = Duration::from_millis(500);
-/// How often a killed command is polled for its output, which an escaped child may keep open.
+/// Maximum number of polls for a killed command's output. A surviving child process may keep the output open.
 const POLLS_AFTER_KILL: u32 = 20;
 const POLL_AFTER_KILL: Duration = Duration::from_millis(50);
 
+/// The running and recently finished commands of one guest, by process id.
 #[derive(Debug, Default)]
 pub(super) struct Commands {
     deadlines: BTreeMap<u32, Instant>,
-    /// Oldest first.
+    /// Cached results with the time of their collection, oldest first.
     results: VecDeque<(Instant, ExecReport)>,
 }
 
@@ -152,7 +154,7 @@ impl Guest {
         pid: u32,
         state: State,
     ) -> Result<ExecReport, GuestError> {
-        // This also makes sure that the process is one of the guest agent's commands.
+        // This also verifies that the guest agent started the process, so that no other process is killed.
         if let Some(result) = self.collect(agent, pid, State::Exited).await? {
             return Ok(result);
         }
@@ -176,7 +178,8 @@ impl Guest {
         Ok(lock(&self.state).commands.finish(pid, state, lost))
     }
 
-    /// The result of a command, if it has ended.
+    /// Returns the result of a command that has ended, and caches it with `state`. Returns `None` while the
+    /// command runs.
     async fn collect(
         &self,
         agent: &mut GuestAgent,

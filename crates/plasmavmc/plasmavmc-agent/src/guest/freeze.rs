@@ -1,7 +1,7 @@
 //! Freezing a guest's file systems for a snapshot or an export.
 //!
 //! ```text
-//!   (new) --> ThawDue --thawed--> Thawed --freeze--> Held --thaw, drop or MAX_FROZEN--> ThawDue
+//!   (new) --> ThawDue --thawed--> Thawed --freeze--> Held --thaw, drop or timeout--> ThawDue
 //! ```
 //!
 //! Nothing is journaled. Each guest starts in `ThawDue`, so one that was left frozen by a crashed agent, or that migrated
@@ -25,7 +25,7 @@ pub(super) enum FreezeState {
     #[default]
     ThawDue,
     Thawed,
-    /// The time also identifies the holder.
+    /// `since` also identifies the `Hold` that owns this freeze.
     Held {
         since: Instant,
     },
@@ -36,11 +36,12 @@ pub(super) enum FreezeState {
 pub(crate) enum Consistency {
     /// The guest's file systems were flushed and frozen.
     FileSystem,
-    /// As after a power failure, for this reason.
+    /// The data is only crash-consistent, as after a power failure. Holds the reason.
     Crash(String),
 }
 
-/// Keeps a guest frozen, if that was possible. Dropping it thaws the guest in the background.
+/// A guard that keeps a guest frozen, or the reason why the guest could not be frozen. Dropping it thaws the
+/// guest in the background.
 #[derive(Debug)]
 #[must_use = "dropping it thaws the guest"]
 pub(crate) struct Freeze(Result<Hold, String>);
@@ -79,7 +80,7 @@ impl Drop for Hold {
 }
 
 impl Freeze {
-    /// A guest that was not frozen, for this reason.
+    /// Returns a `Freeze` that records why the guest was not frozen.
     pub(crate) fn skipped(reason: impl ToString) -> Self {
         Self(Err(reason.to_string()))
     }
@@ -95,7 +96,8 @@ impl Freeze {
             return early();
         }
         match timeout(THAW_TIMEOUT, hold.thaw()).await {
-            // The guest has rebooted, or Windows has given up: it holds writes for ten seconds at most.
+            // Nothing was left to thaw: the guest has rebooted, or Windows ended the freeze, which it does
+            // after ten seconds at most.
             Ok(Ok(0)) if hold.file_systems > 0 => early(),
             Ok(Err(GuestError::NoAgent | GuestError::Agent(GuestAgentError::Rejected(_)))) => early(),
             _ => Consistency::FileSystem,
@@ -104,7 +106,8 @@ impl Freeze {
 }
 
 impl Guests {
-    /// Freezes a guest's file systems if its guest agent can. Returns at once if there is none.
+    /// Freezes a guest's file systems if its guest agent supports that. Returns immediately if there is no
+    /// guest agent.
     pub(crate) async fn freeze(&self, id: &MachineId) -> Freeze {
         let frozen = async {
             let guest = self.get(id)?;
@@ -117,7 +120,8 @@ impl Guests {
 impl Guest {
     async fn freeze(self: Arc<Self>) -> Result<Hold, GuestError> {
         let mut agent = self.agent().await?;
-        // Before the request: a guest may freeze after the request has failed or was cancelled.
+        // Create the hold before sending the request. The guest may still freeze after the request has failed
+        // or was cancelled, and dropping the hold then schedules a thaw.
         let mut hold = Hold {
             guest: self.clone(),
             since: Instant::now(),
@@ -131,7 +135,7 @@ impl Guest {
         Ok(hold)
     }
 
-    /// Thaws a guest that nobody holds frozen. Returns whether it is thawed.
+    /// Thaws the guest unless an unexpired `Hold` keeps it frozen. Returns whether the guest is thawed.
     pub(super) async fn thaw_if_due(&self, agent: &mut GuestAgent) -> Result<bool, GuestAgentError> {
         {
             let mut state = lock(&self.state);

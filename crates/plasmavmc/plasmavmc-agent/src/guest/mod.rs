@@ -23,12 +23,13 @@ pub(crate) use calls::serve;
 use freeze::FreezeState;
 pub(crate) use freeze::{Consistency, Freeze};
 
-/// Calls to one guest that may be in progress at once.
+/// Maximum number of concurrent calls to one guest.
 const MAX_CALLS: usize = 32;
 /// How often pending work is checked or retried.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a request waits for its turn, and how often it checks whether a frozen guest has been thawed.
+/// How long a request waits for exclusive use of the guest agent.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(20);
+/// How often a waiting request checks whether a frozen guest has been thawed.
 const FROZEN_POLL: Duration = Duration::from_millis(100);
 
 /// Why a guest cannot serve a request.
@@ -62,7 +63,7 @@ pub(crate) enum GuestError {
 #[derive(Debug, Default)]
 pub(crate) struct Guests(Mutex<BTreeMap<MachineId, Arc<Guest>>>);
 
-/// One hypervisor process.
+/// A running guest. The value belongs to one hypervisor process, and is replaced when the VM starts again.
 #[derive(Debug)]
 pub(crate) struct Guest {
     pub(crate) id: MachineId,
@@ -74,6 +75,7 @@ pub(crate) struct Guest {
     wake: Notify,
     /// Signalled when the guest closes the channel.
     closed: Notify,
+    /// Cancelled when the hypervisor process has exited.
     ended: CancellationToken,
 }
 
@@ -137,7 +139,7 @@ impl Guest {
         lock(&self.state).probe.clone()
     }
 
-    /// The vCPUs and memory that it runs with, without pending changes.
+    /// Returns the vCPU count and memory size that the guest currently runs with, excluding pending changes.
     pub(crate) fn size(&self) -> Option<(u32, u64)> {
         lock(&self.state).size
     }
@@ -146,7 +148,7 @@ impl Guest {
         lock(&self.state).size = size;
     }
 
-    /// Takes a new observation from the VM's task.
+    /// Records a new observation from the VM's task.
     pub(crate) fn update(&self, probe: GuestProbe) {
         let mut state = lock(&self.state);
         let last = std::mem::replace(&mut state.probe, probe.clone());
@@ -161,7 +163,8 @@ impl Guest {
         }
     }
 
-    /// Abandons `work` when the guest agent exits. Its reply will never come, and its successor would have to wait.
+    /// Runs `work`, but abandons it if the guest agent exits. The reply would never arrive, and requests to
+    /// the restarted guest agent would have to wait behind it.
     async fn while_connected<T>(
         &self,
         work: impl Future<Output = Result<T, GuestError>>,
@@ -172,7 +175,7 @@ impl Guest {
         }
     }
 
-    /// Fails at once if the guest agent cannot respond.
+    /// Returns the directory of the guest agent's socket, or an error if the guest agent cannot respond.
     fn channel(&self) -> Result<std::path::PathBuf, GuestError> {
         let probe = self.probe();
         match probe.channel {
@@ -184,7 +187,7 @@ impl Guest {
         }
     }
 
-    /// Exclusive use of the guest agent, frozen or not.
+    /// Locks the guest agent for exclusive use, even if the guest is frozen.
     async fn lock_agent(&self) -> Result<Agent<'_>, GuestError> {
         let directory = self.channel()?;
         let slot = tokio::time::timeout(QUEUE_TIMEOUT, self.agent.lock()).await;
@@ -194,7 +197,8 @@ impl Guest {
         ))
     }
 
-    /// Exclusive use of the guest agent while the guest is thawed: a frozen one rejects most commands.
+    /// Locks the guest agent for exclusive use once the guest is thawed. A frozen guest rejects most
+    /// commands.
     async fn agent(&self) -> Result<Agent<'_>, GuestError> {
         let deadline = tokio::time::Instant::now() + QUEUE_TIMEOUT;
         loop {
@@ -210,7 +214,7 @@ impl Guest {
         }
     }
 
-    /// Thaws the guest, sets its clock and kills overdue commands whenever that is due.
+    /// The maintenance loop: thaws the guest, sets its clock and kills overdue commands when needed.
     async fn maintain(&self) {
         loop {
             let (is_due, is_idle) = {

@@ -1,4 +1,4 @@
-//! Freezing and clock setting against a simulated guest agent.
+//! Tests of file system freezing and clock setting against a simulated guest agent.
 
 use plasmavmc_hypervisor::BootProgress;
 use serde_json::{Value, json};
@@ -11,7 +11,7 @@ use super::*;
 #[derive(Debug, Default)]
 struct Simulated {
     frozen: bool,
-    /// It freezes, but never says so.
+    /// The guest freezes, but does not reply to the freeze command.
     loses_reply: bool,
     clock_sets: u32,
 }

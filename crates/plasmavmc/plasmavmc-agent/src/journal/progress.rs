@@ -22,21 +22,22 @@ pub(crate) struct Progress {
     /// How many local volumes that migration has copied.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) copied_volumes: Option<u32>,
-    /// Both copies of a moving disk are equal, and stay so until the control plane chooses one.
+    /// A disk move whose two copies are in sync. They stay in sync until the control plane chooses one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) held_move: Option<HeldMove>,
     /// The guest migrated to this node, or is about to.
     #[serde(rename = "came", skip_serializing_if = "Option::is_none")]
     pub(crate) incoming: Option<Incoming>,
-    /// What the guest runs with.
+    /// The configuration that the guest currently runs with.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) running: Option<super::Running>,
 }
 
+/// A disk move that waits for the control plane to choose a copy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct HeldMove {
     pub(crate) id: String,
-    /// Of an assignment that has the move.
+    /// The generation of an assignment that contains the move.
     pub(crate) generation: u64,
     pub(crate) is_root: bool,
 }
@@ -51,7 +52,7 @@ pub(crate) struct Incoming {
     pub(crate) stood_ms: Option<u64>,
 }
 
-/// Figures of a completed outgoing transfer.
+/// Statistics of a completed outgoing transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TransferStats {
     pub(crate) sent_bytes: u64,
@@ -91,7 +92,7 @@ impl Progress {
         })
     }
 
-    /// The record after the reset.
+    /// The record to journal after the reset.
     pub(crate) fn reset_done(&self, wanted: &Assignment) -> Self {
         Self {
             resets: wanted.resets,

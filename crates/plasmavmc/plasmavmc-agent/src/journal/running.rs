@@ -1,9 +1,10 @@
-//! What a running guest has, as opposed to what its assignment asks for.
+//! The configuration that a running guest actually has, which may differ from its assignment.
 
 use plasmavmc_client::agent::{RunningConfig, VmSpec};
 use serde::{Deserialize, Serialize};
 
-/// Journaled before the guest starts and after every live change, and passed to the target of a live migration.
+/// The configuration of a running guest. It is journaled before the guest starts and after every live change,
+/// and passed to the target of a live migration.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Running {
@@ -14,18 +15,20 @@ pub(crate) struct Running {
     pub(crate) name: String,
     pub(crate) guest_data_revision: u32,
     pub(crate) movable: bool,
-    /// It may have been started with room for hot-plug, which older agents do not provide.
+    /// The guest may have been started with spare capacity for hot-plug, which older agents do not provide.
     pub(crate) hotplug: bool,
 }
 
 impl Running {
-    /// Of a guest that an older agent has started with `spec`. Those agents get no changes, so `spec` still describes it.
+    /// Returns the configuration of a guest that an older agent started with `spec`. Older agents receive no
+    /// changes, so `spec` still describes the guest.
     pub(crate) fn inherited(spec: &VmSpec) -> Self {
         Self {
             vcpus: spec.vcpus,
             memory_bytes: spec.memory_bytes,
             disk_bytes: spec.disk_bytes,
-            // The start and shutdown settings are not the guest's, and an older agent could not read them.
+            // The startup and shutdown settings are omitted: they do not affect the running guest, and an
+            // older agent could not parse them.
             settings_json: match spec.settings() {
                 Ok(settings) => settings.with_startup_of(&Default::default()).to_wire(),
                 Err(_) => spec.settings_json.clone(),
@@ -37,7 +40,7 @@ impl Running {
         }
     }
 
-    /// Of a guest that this agent starts with `spec`.
+    /// Returns the configuration of a guest that this agent starts with `spec`.
     pub(crate) fn started(spec: &VmSpec) -> Self {
         Self {
             hotplug: true,

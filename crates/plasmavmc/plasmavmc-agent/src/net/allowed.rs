@@ -1,8 +1,9 @@
-//! Routes a port's allowed addresses to it while its guest answers for them.
+//! Routes a port's allowed addresses to the port while its guest answers ARP for them.
 //!
-//! Several guests may be allowed one virtual IP, and only they know which of them has it now. So the port is probed with ARP:
-//! for each virtual IP, and for the guest's own address on behalf of its ranges. An answer or a gratuitous ARP adds the
-//! route, and unanswered probes remove it. A guest that is still migrating here is paused, and so gets no routes.
+//! Several guests may be allowed to use the same virtual IP, and only the guests know which one currently
+//! holds it. The agent therefore probes the port with ARP requests: one for each virtual IP, and one for the
+//! guest's own address for each allowed range. A reply or a gratuitous ARP adds the route, and unanswered
+//! probes remove it. A guest that is still migrating to this node is paused, so it gets no routes.
 
 use std::io::{self, Read};
 use std::net::Ipv4Addr;
@@ -24,19 +25,20 @@ use super::lan::Link;
 use super::{announce, ip, layout};
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
-/// Unanswered probes after which a route is removed.
+/// Number of unanswered probes after which a route is removed.
 const MAX_MISSES: u32 = 3;
-/// How many probes long a virtual IP is announced after it has come: its last node answers for it until it notices.
+/// Number of probe intervals during which a newly acquired virtual IP is announced. Its previous node keeps
+/// answering for it until that node's probes time out.
 const ANNOUNCEMENTS: u32 = MAX_MISSES + 3;
-/// Pause after each frame, so that a flood of them costs little.
+/// Delay after each received frame, which limits the CPU cost of an ARP flood.
 const READ_PAUSE: Duration = Duration::from_millis(2);
-/// Marks these routes, for [`flush`].
+/// Route protocol number that identifies this module's routes, so that [`flush`] can remove them.
 const ROUTE_PROTOCOL: u8 = 72;
-/// The route to other nodes yields to a guest's route to the same range.
+/// Metric of the route to other nodes. It is high so that a local guest's route to the same range wins.
 const REMOTE_METRIC: u32 = 1024;
 const MAIN_TABLE: u32 = 254;
 const ETHERTYPE_ARP: u16 = 0x0806;
-/// Where an Ethernet frame with ARP has its sender's IPv4 address.
+/// Byte range of the sender's IPv4 address in an Ethernet ARP frame.
 const SENDER: std::ops::Range<usize> = 28..32;
 
 /// One allowed address or range.
@@ -45,12 +47,12 @@ struct Target {
     range: Ipv4Net,
     /// The address that the guest must answer for.
     probed: Ipv4Addr,
-    /// Probes since the last answer; `None` while there is no route.
+    /// Number of probes since the last reply; `None` while there is no route.
     misses: Option<u32>,
     announcements_left: u32,
 }
 
-/// The task of one port.
+/// The task that probes one port and keeps the routes of its allowed addresses up to date.
 #[derive(Debug)]
 pub(super) struct Follower {
     netlink: Handle,
@@ -65,7 +67,8 @@ pub(super) struct Follower {
     cluster_link: watch::Receiver<Option<Link>>,
 }
 
-/// Removes the routes of a port's follower, which must have been stopped. The network's other ports restore those that they share.
+/// Removes the routes that a port's `Follower` added. That task must be stopped first. The network's other
+/// ports add the shared routes again.
 pub(super) async fn flush(tap: &str, network: u16) {
     let mut script = format!("route flush table all proto {ROUTE_PROTOCOL} dev {tap}\n");
     if network > 0 {
@@ -75,7 +78,7 @@ pub(super) async fn flush(tap: &str, network: u16) {
     ip::try_all("ip", &script).await;
 }
 
-/// An ARP request (RFC 826) for `address`.
+/// Builds an ARP request (RFC 826) for `address`.
 pub(super) fn probe(mac: [u8; 6], sender: Ipv4Addr, address: Ipv4Addr) -> Vec<u8> {
     let ethernet = [&[0xff; 6][..], &mac, &ETHERTYPE_ARP.to_be_bytes()].concat();
     let head = [0, 1, 8, 0, 6, 4, 0, 1];
@@ -90,7 +93,7 @@ pub(super) fn probe(mac: [u8; 6], sender: Ipv4Addr, address: Ipv4Addr) -> Vec<u8
     .concat()
 }
 
-/// The sender of the next ARP frame.
+/// Reads the next ARP frame and returns its sender's address.
 async fn next_sender(socket: &AsyncFd<Socket>) -> Option<Ipv4Addr> {
     let mut frame = [0; 64];
     let read = socket.async_io(tokio::io::Interest::READABLE, |mut socket| {
@@ -117,7 +120,7 @@ impl Follower {
         let socket = Socket::new(Domain::PACKET, Type::RAW, Some(protocol))?;
         socket.set_nonblocking(true)?;
         nix::sys::socket::bind(socket.as_raw_fd(), &link)?;
-        // Until it was bound, it heard every device.
+        // Discard the frames that the socket received from all devices before it was bound.
         for _ in 0..4096 {
             if (&socket).read(&mut [0; 1]).is_err() {
                 break;
@@ -150,7 +153,7 @@ impl Follower {
         })
     }
 
-    /// The device that now leads to the network's guests on other nodes.
+    /// Returns the device that currently leads to this network's guests on other nodes.
     fn peer_device(&self) -> Option<String> {
         self.cluster_link
             .borrow()
@@ -158,7 +161,7 @@ impl Follower {
             .map(|link| link.device(self.network))
     }
 
-    /// Runs until it is dropped.
+    /// Probes the port and updates the routes until the future is dropped.
     pub(super) async fn run(mut self) -> io::Result<()> {
         let mut ticks = tokio::time::interval(PROBE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -181,7 +184,8 @@ impl Follower {
             if target.probed != sender || target.misses == Some(0) {
                 continue;
             }
-            // Once per probe, not only at first: another port of this node may have had the route meanwhile.
+            // Add the route after every probe, not just the first, because another port of this node may have
+            // taken it over in the meantime.
             self.add(self.route_to_guest(target)).await;
             if target.misses.replace(0).is_none() {
                 tracing::info!(range = %target.range, "the guest has an allowed address");
@@ -205,7 +209,7 @@ impl Follower {
         for target in &mut targets {
             if target.misses == Some(MAX_MISSES) {
                 target.misses = None;
-                // It fails if another port has taken the route over.
+                // The deletion fails if another port has taken over the route.
                 let deleted = self
                     .netlink
                     .route()
@@ -215,14 +219,14 @@ impl Follower {
                 tracing::info!(range = %target.range, deleted = deleted.is_ok(), "the guest gave up an allowed address");
             }
             target.misses = target.misses.map(|misses| misses + 1);
-            // It fails while no guest has the tap open.
+            // Sending fails while no guest has the tap open, which is harmless.
             let _ = self
                 .socket
                 .get_ref()
                 .send(&probe(self.tap_mac, self.gateway, target.probed));
         }
         self.targets = targets;
-        // The device may have been created again.
+        // Look up the index on every tick, because the device may have been recreated.
         let Some(peers) = self
             .peer_device()
             .and_then(|device| if_nametoindex(device.as_str()).ok())

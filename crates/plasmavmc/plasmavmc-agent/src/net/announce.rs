@@ -1,4 +1,4 @@
-//! Tells a link where an address is now.
+//! Gratuitous ARP, which tells the hosts on a link that an address has moved to this host.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -7,8 +7,8 @@ use std::os::fd::AsRawFd;
 use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockType, bind, send, socket};
 
-/// An ARP answer that nobody has asked for (RFC 826; RFC 5227, section 3): the address has the MAC address of this
-/// machine's device. Who knew another one replaces it; who knew none learns nothing.
+/// Sends an unsolicited ARP reply (RFC 826; RFC 5227, section 3) that maps `address` to the MAC address of
+/// `device`. Hosts that have cached another MAC address replace it; hosts without an entry ignore the reply.
 pub(super) fn announce(device: &str, address: Ipv4Addr) -> io::Result<()> {
     let own = getifaddrs()?
         .filter(|one| one.interface_name == device)
@@ -24,7 +24,8 @@ pub(super) fn announce(device: &str, address: Ipv4Addr) -> io::Result<()> {
 
 fn frame(mac: [u8; 6], address: Ipv4Addr) -> Vec<u8> {
     let claim = [&mac[..], &address.octets()].concat();
-    // Ethernet: to everybody, ARP. ARP: Ethernet and IPv4, answer; sender and target are the same.
+    // Ethernet header: broadcast, type ARP. ARP header: Ethernet and IPv4, reply. The sender and the target
+    // are the same.
     let head = [&[0xff; 6][..], &mac, &[8, 6], &[0, 1, 8, 0, 6, 4, 0, 2]].concat();
     [head, claim.clone(), claim].concat()
 }

@@ -1,4 +1,4 @@
-//! Packet sockets in tokio's reactor.
+//! Registers packet sockets with tokio's reactor.
 
 use socket2::Socket;
 use tokio::io::unix::AsyncFd;

@@ -1,4 +1,4 @@
-//! DHCP for one guest on one tap: it hands out exactly the address that is assigned (RFC 2131).
+//! A DHCP server (RFC 2131) for one guest on one tap device. It leases only the guest's assigned address.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
@@ -13,12 +13,12 @@ use super::guest::Guest;
 
 const SERVER_PORT: u16 = 67;
 const CLIENT_PORT: u16 = 68;
-/// The address never changes; a day lets a guest notice a changed resolver or name.
+/// The address never changes, but a one-day lease lets a guest pick up a changed resolver or host name.
 const LEASE_S: u32 = 24 * 3600;
-/// Largest request that is read.
 const MAX_BYTES: usize = 1500;
 
-/// The tap's socket: bound to the device, so that several agents and other servers do not meet.
+/// Opens the server socket of a tap. It is bound to the device, so that it does not conflict with other
+/// agents or DHCP servers on the host.
 pub(super) fn socket(tap: &str) -> io::Result<UdpSocket> {
     let socket = Socket::new(Domain::IPV4, Type::DGRAM, Some(Protocol::UDP))?;
     socket.set_reuse_address(true)?;
@@ -29,13 +29,14 @@ pub(super) fn socket(tap: &str) -> io::Result<UdpSocket> {
     UdpSocket::from_std(socket.into())
 }
 
-/// Answers until dropped.
+/// Serves requests until the future is dropped.
 pub(super) async fn serve(socket: UdpSocket, guest: Guest, mtu: u16) -> io::Result<()> {
     let mut buffer = [0; MAX_BYTES];
     loop {
         let n = match socket.recv(&mut buffer).await {
             Ok(n) => n,
-            // The device is going away, or a late error of an answer: neither ends the service.
+            // The device is being removed, or this is the delayed error of an earlier reply. Neither is
+            // fatal.
             Err(error) => {
                 tracing::debug!(%error, vm = %guest.id, "DHCP receive");
                 tokio::time::sleep(std::time::Duration::from_millis(100)).await;
@@ -64,7 +65,7 @@ pub(super) async fn serve(socket: UdpSocket, guest: Guest, mtu: u16) -> io::Resu
     }
 }
 
-/// The answer to a request, if it deserves one.
+/// Builds the reply to a request, or returns `None` if the request must be ignored.
 pub(super) fn answer(request: &Message, guest: &Guest, mtu: u16) -> Option<Message> {
     if request.opcode() != Opcode::BootRequest || request.chaddr() != guest.mac {
         return None;
@@ -105,13 +106,13 @@ pub(super) fn answer(request: &Message, guest: &Guest, mtu: u16) -> Option<Messa
     options.insert(DhcpOption::AddressLeaseTime(LEASE_S));
     options.insert(DhcpOption::SubnetMask(mask(guest.prefix)));
     options.insert(DhcpOption::InterfaceMtu(mtu));
-    // A router must not send back into the network what lies behind itself.
+    // A guest that is the router for a range must not get a route that sends the range back to the network.
     let is_behind_guest = |range: &Ipv4Net| guest.options.allowed.contains(range);
     let mut ranges = guest.options.secondary_ranges.clone();
     ranges.retain(|range| !is_behind_guest(range));
     if guest.options.index == 0 {
         options.insert(DhcpOption::Router(vec![guest.gateway]));
-        // The agent relays to the node's resolver: guests never need a route to it.
+        // The agent relays queries to the node's resolver, so guests need no route to the resolver.
         options.insert(DhcpOption::DomainNameServer(vec![guest.gateway]));
     } else if !ranges.is_empty() {
         // A secondary NIC leads only to its own network.

@@ -1,6 +1,5 @@
-//! The DNS relay of one tap device: passes a guest's queries to the node's resolvers.
-//!
-//! Messages are not parsed beyond their response code. Each gets a header that identifies the guest.
+//! Messages are not parsed beyond their response code. The relay prefixes each query with a header that
+//! identifies the guest.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
@@ -16,16 +15,16 @@ use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use super::guest::Guest;
 use super::resolvers::Resolvers;
 
-/// Questions of one guest under way at once; further ones wait in the socket.
+/// Maximum number of concurrent UDP queries per guest. Further queries wait in the socket's buffer.
 const MAX_QUESTIONS: usize = 32;
-/// TCP connections of one guest at once.
+/// Maximum number of concurrent TCP connections per guest.
 const MAX_CONNECTIONS: usize = 8;
 const CONNECTION_LIMIT: Duration = Duration::from_secs(30);
 const MAX_QUESTION: usize = 4096;
 /// The response code of success (RFC 1035, section 4.1.1).
 const NOERROR: u8 = 0;
 
-/// Where a guest's questions go, and what is said of it there.
+/// The resolvers for a guest's queries, and the details that identify the guest to them.
 #[derive(Debug, Clone)]
 pub(super) struct Relay {
     resolvers: Resolvers,
@@ -52,7 +51,8 @@ impl Relay {
         }
     }
 
-    /// Asks as a guest of this NIC's network. A name that fails there is looked up in the VM's other networks.
+    /// Resolves a query in this NIC's network. If that fails, the query is repeated in the VM's other
+    /// networks.
     async fn resolve(&self, from: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
         let message = |network| [&self.header(from, network, false)[..], query].concat();
         let code = |response: &[u8]| response.get(3).map(|flags| flags & 0xf);
@@ -71,7 +71,7 @@ impl Relay {
     fn header(&self, from: SocketAddr, network: u16, is_connection: bool) -> Vec<u8> {
         let guest = match from {
             SocketAddr::V4(from) => from,
-            // The resolver knows a guest by its IPv4 address.
+            // The resolver identifies a guest by its IPv4 address.
             SocketAddr::V6(from) => SocketAddrV4::new(self.address, from.port()),
         };
         let origin = Origin {
@@ -84,7 +84,7 @@ impl Relay {
     }
 }
 
-/// A socket of the gateway's address that only hears the tap.
+/// Opens a socket on the gateway's address that receives only from the tap.
 pub(super) fn bind(kind: Type, tap: &str, address: Ipv4Addr) -> io::Result<Socket> {
     let protocol = if kind == Type::STREAM {
         Protocol::TCP
@@ -93,7 +93,7 @@ pub(super) fn bind(kind: Type, tap: &str, address: Ipv4Addr) -> io::Result<Socke
     };
     let socket = Socket::new(Domain::IPV4, kind, Some(protocol))?;
     socket.set_nonblocking(true)?;
-    // A private network's gateway is not in the table `local`.
+    // A private network's gateway is not in the routing table `local`, so binding to it needs `IP_FREEBIND`.
     socket.set_freebind_v4(true)?;
     socket.bind_device(Some(tap.as_bytes()))?;
     socket.bind(&SocketAddr::from((address, 0)).into())?;
@@ -212,7 +212,7 @@ mod tests {
         let udp = relay_udp.local_addr().unwrap();
         let tcp = relay_tcp.local_addr().unwrap();
         let relay = Relay::new(loopback(resolver), &guest("web"));
-        // What is said of the guest, and what it said itself.
+        // Splits a relayed message into the guest's address from the header, and the guest's own query.
         let parts = |message: &[u8]| {
             let (origin, length) = Origin::read(message).unwrap().unwrap();
             assert_eq!((origin.project.unwrap().as_str(), origin.network), ("default", 0));

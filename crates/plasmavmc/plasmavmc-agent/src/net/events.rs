@@ -1,8 +1,9 @@
-//! The kernel's notifications of changes to the host's network.
+//! Netlink notifications about changes to the host's routing and firewall.
 //!
-//! nftables announces every change of a table, or reports that an announcement was lost. So the node's tables are known to be as
-//! the agent wrote them without listing them, which takes seconds with many ports. The agent's own transactions begin by creating
-//! and deleting a marker table, which no saved ruleset can contain.
+//! nftables sends a notification for every change to a table, or reports that notifications were lost. The
+//! agent can therefore tell that the node's tables are unchanged without listing them, which takes seconds
+//! with many ports. The agent recognises its own transactions because they begin by creating and deleting a
+//! marker table, which no saved ruleset can contain.
 
 use std::io::{self, Read};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -33,19 +34,23 @@ const NFT_MSG_NEWGEN: u16 = 0x0a0f;
 const NFT_MSG_GETGEN: u16 = 0x0a10;
 /// Every nftables object names its table in this attribute.
 const TABLE_ATTRIBUTE: u16 = 1;
-/// A limit, not an allocation.
+/// Size limit of the socket's receive buffer. The kernel does not allocate it in advance.
 const QUEUE_BYTES: usize = 32 << 20;
-/// Most datagrams that are read at once.
+/// Maximum number of datagrams that one call of `drain` reads.
 const MAX_READS: usize = 100_000;
 
+/// The changes to the node's nftables tables that have been observed but not yet handled.
 #[derive(Debug, Default)]
 struct Seen {
-    /// The ruleset generation of the last transaction, if an agent made it.
+    /// The ruleset generation of the transaction being read, if an agent issued it.
     own_generation: Option<[u8; 2]>,
+    /// The agent changed the node's firewall.
     is_written: bool,
+    /// Another program changed the node's tables, or may have done so.
     is_tampered: bool,
 }
 
+/// Subscriptions to the kernel's routing and nftables notifications.
 #[derive(Debug)]
 pub(super) struct Events {
     table: String,
@@ -56,7 +61,7 @@ pub(super) struct Events {
     written: Notify,
 }
 
-/// `res_id` of `struct nfgenmsg`.
+/// Returns the ruleset generation, which is the `res_id` field of `struct nfgenmsg`.
 fn generation(body: &[u8]) -> Option<[u8; 2]> {
     body.get(2..)?.first_chunk().copied()
 }
@@ -72,7 +77,7 @@ fn current_generation() -> Option<[u8; 2]> {
     found
 }
 
-/// Reads all queued datagrams. False if some were lost.
+/// Passes all queued datagrams to `each`. Returns `false` if some were lost or left unread.
 fn drain(mut socket: &Socket, mut each: impl FnMut(&[u8])) -> bool {
     let mut buffer = vec![0; netlink::BUFFER_BYTES];
     let mut is_complete = true;
@@ -102,7 +107,7 @@ impl Events {
         })
     }
 
-    /// What has happened to the node's tables, up to this moment.
+    /// Processes the queued notifications and returns the changes to the node's tables so far.
     fn seen(&self) -> MutexGuard<'_, Seen> {
         let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
         let was_written = seen.is_written;
@@ -128,7 +133,7 @@ impl Events {
     }
 
     fn note(&self, seen: &mut Seen, kind: u16, body: &[u8]) {
-        // It ends each transaction.
+        // `NFT_MSG_NEWGEN` is the last message of each transaction.
         if kind == NFT_MSG_NEWGEN {
             seen.own_generation = None;
             return;
@@ -152,12 +157,13 @@ impl Events {
         std::mem::take(&mut self.seen().is_written)
     }
 
-    /// Whether another program has changed it since the last call.
+    /// Whether another program has changed the node's tables since the last call.
     pub(super) fn take_tampered(&self) -> bool {
         std::mem::take(&mut self.seen().is_tampered)
     }
 
-    /// Waits, next to [`Self::wait`], until the agent has changed the firewall. Cancel-safe.
+    /// Waits until the agent has changed the firewall. [`Self::wait`] must run concurrently, because it reads
+    /// the notifications. Cancel-safe.
     pub(super) async fn written(&self) {
         self.written.notified().await;
     }
@@ -167,7 +173,7 @@ impl Events {
         self.wake.notify_one();
     }
 
-    /// Waits until something may differ from the desired state. Cancel-safe.
+    /// Waits until the host's network may differ from the desired state. Cancel-safe.
     pub(super) async fn wait(&self) -> io::Result<()> {
         loop {
             tokio::select! {

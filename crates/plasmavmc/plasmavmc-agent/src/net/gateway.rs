@@ -1,7 +1,8 @@
-//! The gateway's address on a tap.
+//! Assigns the gateway's address to a tap device.
 //!
-//! A project chooses its network's addresses, and a real host may have the same. So a private network's gateway is local only in
-//! that network's routing table, and never in the kernel's table `local`, which every packet consults first.
+//! A project chooses the addresses of its network, and they may collide with those of a real host. A private
+//! network's gateway is therefore a local address only in that network's routing table, and never in the
+//! kernel's table `local`, which is consulted first for every packet.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -13,7 +14,8 @@ use rtnetlink::{Error, Handle, RouteMessageBuilder};
 use super::kernel::{Fact, LOCAL_TABLE};
 use super::layout::mark;
 
-/// What [`assign`] establishes. The kernel puts the address into the table `local` again whenever the tap comes up.
+/// Returns the kernel state that [`assign`] establishes. The kernel adds the address to the table `local`
+/// again whenever the tap comes up.
 pub(super) fn facts(tap: &str, network: u16, gateway: IpAddr) -> Vec<Fact> {
     let mut facts = vec![Fact::Address(tap.to_owned(), gateway)];
     if network > 0 {
@@ -25,14 +27,16 @@ pub(super) fn facts(tap: &str, network: u16, gateway: IpAddr) -> Vec<Fact> {
     facts
 }
 
-/// The network's routing rule must exist: without any rule, the kernel treats `local` and `main` as one table.
+/// Assigns the IPv4 gateway address to a tap. The network's routing rule must already exist, because without
+/// any rule the kernel treats `local` and `main` as one table.
 pub(super) async fn assign(netlink: &Handle, tap: u32, network: u16, gateway: Ipv4Addr) -> Result<(), Error> {
     let [mut plain, mut address] =
         [32, 31].map(|prefix| netlink.address().add(tap, IpAddr::V4(gateway), prefix).replace());
     if network == 0 {
         return plain.execute().await;
     }
-    // Older agents assign a /32. After a rollback that must be a new address, or they would not get their local route back.
+    // Older agents assign the address as a /32, so this one uses a /31. After a rollback the /32 must be a
+    // new address, or the older agent would not get its local route back.
     let attributes = &mut address.message_mut().attributes;
     attributes.retain(|attribute| !matches!(attribute, AddressAttribute::Broadcast(_)));
     attributes.push(AddressAttribute::Flags(AddressFlags::Noprefixroute));
@@ -56,7 +60,8 @@ pub(super) async fn assign(netlink: &Handle, tap: u32, network: u16, gateway: Ip
     delete(netlink, hiding).await.and(assigned)
 }
 
-/// A private network's gateway is only a route; the agent answers neighbor solicitations for it.
+/// Assigns the IPv6 gateway address to a tap. A private network's gateway gets only a route, and the agent
+/// answers neighbor solicitations for it.
 pub(super) async fn assign6(
     netlink: &Handle,
     tap: u32,
@@ -71,7 +76,7 @@ pub(super) async fn assign6(
     let route = RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(gateway, 128);
     let private = local(route, tap).table_id(mark(network)).priority(tap);
     netlink.route().add(private.build()).replace().execute().await?;
-    // An older agent has assigned it to the taps of running guests.
+    // Remove the address that an older agent may have assigned to the tap of a running guest.
     let deletion = netlink.address().del(address.message_mut().clone());
     ignoring(Errno::EADDRNOTAVAIL, deletion.execute().await)
 }

@@ -1,6 +1,7 @@
-//! Security groups as the control plane tells them, and as the node's nftables have them.
+//! The security groups received from the control plane, and their translation to nftables rules.
 //!
-//! They are kept in a file, so that an agent that starts without a control plane knows them.
+//! The groups are stored in a file, so that an agent can enforce them after a restart even if the control
+//! plane is unreachable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -21,24 +22,25 @@ const FILE: &str = "firewall";
 const ICMP: u8 = 1;
 const ICMPV6: u8 = 58;
 
-/// The groups that this node was told of.
+/// The security groups that this node has received.
 #[derive(Debug)]
 pub(super) struct Groups {
     folder: PathBuf,
     known: BTreeMap<String, SecurityGroup>,
     shared: Vec<IpNet>,
-    /// Parts of a change that is not whole yet.
+    /// The parts received so far of an update that spans several messages.
     begun: Firewall,
 }
 
-/// The name of a group in the table: ids may be long and have any characters.
+/// Returns a group's name in the nftables table. It is a hash, because ids may be long and contain any
+/// character.
 pub(super) fn name_of(id: &str) -> String {
     let digest = hex::encode(Sha256::digest(id));
     format!("g{}", digest.get(..16).unwrap_or(&digest))
 }
 
 impl Groups {
-    /// Reads what was told last.
+    /// Loads the stored groups. If they cannot be read, no group is known, so all guest traffic is blocked.
     pub(super) fn open(folder: &Path) -> Self {
         let mut groups = Self {
             folder: folder.to_owned(),
@@ -63,11 +65,12 @@ impl Groups {
         groups
     }
 
-    /// Takes over what the control plane says, once it is whole; on disk when this returns.
+    /// Handles one message of an update from the control plane. With the last message, the update is applied
+    /// and written to disk before this returns.
     pub(super) fn take(&mut self, part: Firewall) -> Result<(), NetError> {
         let mut told = std::mem::take(&mut self.begun);
         if part.full {
-            // Whatever was begun before belongs to a stream that is gone.
+            // Any earlier partial update came from a stream that has ended.
             told = Firewall::default();
         }
         if !part.shared_ranges.is_empty() {
@@ -99,7 +102,8 @@ impl Groups {
         })
     }
 
-    /// What the table has to hold for guests of these groups. A group that is not known lets nothing pass.
+    /// Returns the parts of the nftables table that the groups in `used` need. An unknown group allows no
+    /// traffic.
     pub(super) fn parts<'a>(&self, used: impl Iterator<Item = &'a String>) -> BTreeMap<Part, String> {
         let mut parts = BTreeMap::new();
         let mut peers = BTreeSet::new();
@@ -132,7 +136,7 @@ impl Groups {
         parts
     }
 
-    /// The ranges of the shared network, if the control plane has named them.
+    /// The address ranges of the shared network; empty until the control plane has sent them.
     pub(super) fn shared_ranges(&self) -> &[IpNet] {
         &self.shared
     }
@@ -149,7 +153,7 @@ fn by_id(groups: Vec<SecurityGroup>) -> BTreeMap<String, SecurityGroup> {
         .collect()
 }
 
-/// The text of the rules for `outside`, or of the others. A rule that cannot be read allows nothing.
+/// Renders the rules whose `outside` flag equals `outside`. An invalid rule is skipped, so it allows nothing.
 fn rules(id: &str, rules: &[FirewallRule], side: &str, outside: bool) -> String {
     let mut text = String::new();
     for rule in rules.iter().filter(|rule| rule.outside == outside) {
@@ -165,7 +169,7 @@ fn rules(id: &str, rules: &[FirewallRule], side: &str, outside: bool) -> String 
     text
 }
 
-/// The match of a rule's protocol and ports, and the number of the protocol.
+/// Returns the nftables match for a rule's protocol and ports, and the protocol number.
 fn traffic(rule: &FirewallRule) -> Option<(String, Option<u8>)> {
     let ports = (
         u16::try_from(rule.first_port).ok()?,
@@ -187,7 +191,8 @@ fn traffic(rule: &FirewallRule) -> Option<(String, Option<u8>)> {
     Some((format!("meta l4proto {protocol} {ports}"), Some(protocol)))
 }
 
-/// Everything in there came over the network and is checked.
+/// Renders one rule, or returns `None` if it is invalid. The rule came over the network, so every field is
+/// parsed or hashed before it enters the script.
 fn rule_text(rule: &FirewallRule, side: &str) -> Option<String> {
     let (what, protocol) = traffic(rule)?;
     let mut ipv4 = Vec::new();
@@ -197,7 +202,7 @@ fn rule_text(rule: &FirewallRule, side: &str) -> Option<String> {
         ipv4.push(format!("ip {members}"));
         ipv6.push(format!("ip6 {members}6"));
     } else if rule.outside {
-        // The guest's own chain has ruled out its neighbors and the other guests of this node.
+        // The guest's own chain has already excluded its neighbors and the other guests of this node.
         let shared: Ipv4Net = rule.network.parse().ok()?;
         let gateway = Ipv4Addr::from_bits(shared.addr().to_bits().checked_add(1)?);
         ipv4.extend([format!("ip {side} != {shared}"), format!("ip {side} {gateway}")]);

@@ -13,10 +13,11 @@ use super::port::{NicSummary, PortOptions, port_id};
 /// Maximum size of user data (EC2 allows 16 KiB; cloud-init reads more).
 const MAX_USER_DATA: usize = 2 * plasmavmc_core::MAX_USER_DATA_LIMIT;
 
-/// How the `meta-data` file of a drive is written.
+/// The syntax of the `meta-data` file on a seed drive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Syntax {
-    /// Block-style YAML, for drives that are virtio disks: tiny images that are already imported look there and read nothing else.
+    /// Block-style YAML, for seed drives that are virtio disks. Tiny images that were already imported look
+    /// for the seed there, and parse only this form.
     Yaml,
     /// JSON, which is YAML too, and the only form that CirrOS reads.
     Json,
@@ -31,7 +32,7 @@ pub(crate) struct Guest {
     pub(crate) instance: MachineId,
     /// Replaces the VM's id in the instance id of a restored guest.
     pub(crate) uuid: Option<String>,
-    /// How often its keys or user data were changed.
+    /// The number of times that the guest's SSH keys or user data have changed.
     pub(crate) revision: u32,
     /// The guest is still migrating here, so no traffic is routed to it.
     pub(crate) standby: bool,
@@ -50,13 +51,15 @@ pub(crate) struct Guest {
     pub(crate) search_domain: String,
     /// The number of its private network; 0 for the shared network.
     pub(crate) network: u16,
-    /// That network is a bridged one. Its address is unspecified until the LAN's DHCP server has assigned one.
+    /// Whether the network is bridged. The guest's address is then unspecified until the LAN's DHCP server
+    /// assigns one.
     pub(crate) bridged: bool,
-    /// Its tap has several queues. Only QEMU's q35 guests can use them.
+    /// Whether the tap has several queues. Only QEMU's q35 guests can use them.
     pub(crate) multiqueue: bool,
     pub(crate) ipv6: Option<Ipv6Addr>,
     pub(crate) options: PortOptions,
-    /// All NICs of its VM, if that has several, a static address or IPv6.
+    /// All NICs of the VM if it has several. For a single NIC, empty unless that NIC has a static address or
+    /// IPv6.
     pub(crate) nics: Vec<NicSummary>,
 }
 
@@ -80,7 +83,7 @@ impl Guest {
             .address
             .parse()
             .map_err(|_| invalid("address", &nic.address))?;
-        // User-mode networks have no gateway of ours.
+        // In user mode, the control plane assigns no gateway.
         let gateway = if nic.gateway.is_empty() {
             Ipv4Addr::UNSPECIFIED
         } else {
@@ -115,13 +118,14 @@ impl Guest {
                 && matches!(spec.hypervisor.as_str(), "" | "kvm"),
             revision: spec.guest_data_revision,
             standby: false,
-            // The same on every node, so that it survives a migration. That of NIC 0 travels with the guest.
+            // A secondary NIC's gateway has the same MAC address on every node, so that it survives a
+            // migration. The gateway MAC address of NIC 0 is transferred with the guest.
             gateway_mac: (options.index > 0).then_some([0xfe, 0x54, 0, 0, 0, options.index]),
             hostname: spec.hostname.clone(),
             project: spec.project.clone(),
             ssh_keys: spec.ssh_keys.clone(),
             user_data: spec.user_data.clone(),
-            // QEMU's q35 gets a CD-ROM, the other machine types and bridged guests a virtio disk.
+            // QEMU's q35 gets the seed as a CD-ROM. Other machine types and bridged guests get a virtio disk.
             seed_syntax: match spec.hypervisor.as_str() {
                 "" | "kvm" if nic.bridged_network.is_empty() => Syntax::Json,
                 _ => Syntax::Yaml,
@@ -156,7 +160,7 @@ impl Guest {
         }
     }
 
-    /// Its subnet: network address and prefix length.
+    /// Returns the guest's subnet as network address and prefix length.
     pub(super) fn subnet(&self) -> (Ipv4Addr, u8) {
         (layout::network(self.address, self.prefix), self.prefix)
     }

@@ -21,7 +21,7 @@ use super::table;
 const FILE: &str = "host-changes.json";
 const FORMAT: Format = Format::new("the record of host network changes", 1);
 
-/// The route to the guests of other machines.
+/// The route to the guests on other hosts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct GuestRoute {
     pub(super) network: Ipv4Addr,
@@ -34,7 +34,7 @@ pub(super) struct GuestRoute {
 pub(super) struct Changes {
     boot_id: String,
     pub(super) node: String,
-    /// Interfaces that did not forward before.
+    /// The interfaces on which the agent enabled forwarding.
     pub(super) forwarding: BTreeSet<String>,
     /// The original values of other settings, by their path below `/proc/sys`.
     pub(super) settings: BTreeMap<String, String>,
@@ -49,7 +49,8 @@ impl Changes {
         data_dir.join(FILE)
     }
 
-    /// The record in `data_dir`, unless a reboot has undone it.
+    /// Reads the record in `data_dir`. Returns `None` if there is none, or if the host has rebooted since,
+    /// which undid the changes.
     pub(super) fn read(data_dir: &Path) -> Result<Option<Self>, NetError> {
         let path = Self::path(data_dir);
         let read = || {
@@ -74,7 +75,7 @@ impl Changes {
 pub(super) struct Host {
     path: PathBuf,
     changes: Changes,
-    /// The rules that were written last.
+    /// The nftables script that was applied last.
     rules: Option<String>,
 }
 
@@ -106,7 +107,8 @@ pub(super) fn rules(node: &str, interfaces: &BTreeSet<String>, guests: Option<Su
     let guests = guests.map_or_else(String::new, |(network, prefix)| {
         format!("ip daddr {network}/{prefix} accept\n")
     });
-    // A packet that leaves where it came in reaches nothing new, and br_netfilter shows bridged frames that way.
+    // A packet that leaves through the interface on which it arrived is not dropped. It reaches no new
+    // network, and br_netfilter presents bridged frames that way.
     let drops: Vec<String> = interfaces
         .iter()
         .map(|name| format!("iifname \"{name}\" oifname != \"{name}\" counter drop\n"))
@@ -119,7 +121,7 @@ pub(super) fn rules(node: &str, interfaces: &BTreeSet<String>, guests: Option<Su
 }
 
 impl Host {
-    /// Continues the record of an earlier agent. Changes nothing.
+    /// Loads the record of an earlier agent, or starts a new one. Does not change the host.
     pub(super) fn open(node: &str, data_dir: &Path) -> Result<Self, NetError> {
         Ok(Self {
             path: Changes::path(data_dir),
@@ -132,7 +134,7 @@ impl Host {
         })
     }
 
-    /// The guests' range, on a machine that has peers.
+    /// Returns the address range of all guests, if this host has peers.
     pub(super) fn guests(&self) -> Option<Subnet> {
         let route = self.changes.route.as_ref()?;
         Some((route.network, route.prefix))
@@ -145,7 +147,7 @@ impl Host {
             return;
         }
         let bytes = serde_json::to_vec(&self.changes).map_err(io::Error::other);
-        // A full disk must not keep guests off the network.
+        // A failed write is only logged, because a full disk must not keep guests off the network.
         if let Err(error) = bytes.and_then(|bytes| durable::write(&self.path, &bytes, 0o600)) {
             tracing::warn!(%error, "cannot record a change of the host's network; only a reboot will undo it");
         }
@@ -177,7 +179,8 @@ impl Host {
         self.record(|changes| changes.route = Some(route));
     }
 
-    /// Lets replies to guests in through every interface, including new ones.
+    /// Enables forwarding on every host interface, including new ones, so that replies can reach guests. The
+    /// rules that restrict forwarding to guest traffic are applied first.
     pub(super) async fn forward_for_guests(&mut self) -> Result<(), NetError> {
         let present = if is_router() {
             BTreeSet::new()
@@ -215,7 +218,7 @@ impl Host {
         Ok(())
     }
 
-    /// Makes the next [`Self::forward_for_guests`] write its table.
+    /// Forces the next [`Self::forward_for_guests`] to rewrite its table.
     pub(super) fn forget_rules(&mut self) {
         self.rules = None;
     }

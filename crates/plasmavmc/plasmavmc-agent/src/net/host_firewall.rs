@@ -1,4 +1,4 @@
-//! Finds out whether another firewall on the host drops guests' traffic, and says what to allow.
+//! Detects whether another firewall on the host drops guest traffic, and suggests the commands that allow it.
 //!
 //! In nftables a packet must be accepted by every table, so the agent's own rules cannot override such a firewall.
 
@@ -17,13 +17,14 @@ use super::table::{self, objects, text};
 /// nftables' own limit on nested jumps.
 const MAX_DEPTH: usize = 16;
 
-/// A fault in the host's network.
+/// A problem in the host's network configuration that affects guests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct HostFinding {
+    /// The id of the check that found the problem.
     pub(crate) check: &'static str,
     pub(crate) cause: String,
     pub(crate) cure: String,
-    /// The tenant that can cause it at will.
+    /// The project that can trigger the problem at will, if any.
     pub(crate) project: Option<String>,
 }
 
@@ -39,12 +40,13 @@ pub(super) struct Traffic {
     pub(super) has_bridged_ipv6: bool,
 }
 
-/// The first packet of a connection from or to a guest.
+/// A model of the first packet of a connection from or to a guest, which is evaluated against the host's
+/// firewall rules.
 #[derive(Debug, Clone)]
 struct Probe {
     hook: &'static str,
-    /// Its interfaces, as `iifname` or `oifname` with a name or a pattern. A load balancer's packet to another node may have any, and
-    /// is known by its mark.
+    /// The packet's interfaces, as `iifname` or `oifname` with a name or a pattern. Empty for a load
+    /// balancer's packet to another node, which may use any interface and is identified by its mark.
     interfaces: Vec<(&'static str, String)>,
 }
 
@@ -64,7 +66,8 @@ impl Probe {
         self.interfaces.is_empty()
     }
 
-    /// Its interfaces for a program that has these words for them, and `+` as its wildcard.
+    /// Formats the interfaces as command-line arguments, with `input` and `output` as the option names and
+    /// `+` as the wildcard.
     fn words(&self, input: &str, output: &str) -> String {
         let words = self.interfaces.iter().map(|(key, device)| {
             format!(
@@ -105,7 +108,7 @@ impl Probe {
 }
 
 impl Traffic {
-    /// `program` is `iptables` or `ip6tables`.
+    /// Returns the probes for the address family of `program`, which is `iptables` or `ip6tables`.
     fn probes(&self, program: &str) -> Vec<Probe> {
         let is_ipv4 = program == "iptables";
         let mut probes = Vec::new();
@@ -137,7 +140,7 @@ fn program_of(family: &str) -> &'static str {
     if family == "ip6" { "ip6tables" } else { "iptables" }
 }
 
-/// The firewalls that drop some of this traffic.
+/// Returns a finding for each firewall chain that drops some of `traffic`.
 pub(super) async fn findings(traffic: &Traffic) -> Result<Vec<HostFinding>, NetError> {
     let chains = list(&["chains"]).await?;
     let tables: BTreeSet<(&str, &str)> = objects(&chains, "chain")
@@ -195,6 +198,7 @@ fn finding(firewall: &str, hook: &str, mut commands: Vec<String>) -> Option<Host
     })
 }
 
+/// Evaluates each base chain of one nftables table, and returns a finding for each chain that drops a probe.
 fn in_table(listing: &Value, probes: &[Probe], guest: Option<Ipv4Addr>) -> Vec<HostFinding> {
     let has_chain =
         |prefix: &str| objects(listing, "chain").any(|chain| text(chain, "name").starts_with(prefix));
@@ -225,6 +229,7 @@ fn in_table(listing: &Value, probes: &[Probe], guest: Option<Ipv4Addr>) -> Vec<H
     findings.collect()
 }
 
+/// Returns the commands that make firewalld accept the probe.
 fn firewalld(probe: &Probe) -> String {
     let [(key, device)] = probe.interfaces.as_slice() else {
         // Trusting one of the host's own interfaces would open the host itself to the LAN.
@@ -247,7 +252,8 @@ fn firewalld(probe: &Probe) -> String {
     }
 }
 
-/// Whether a chain accepts or drops every packet like the probe; `None` if it returns.
+/// Evaluates a chain for the probe. Returns `Some(true)` if the chain accepts all such packets, `Some(false)`
+/// if it drops them, and `None` if it returns to its caller without a verdict.
 fn verdict(
     listing: &Value,
     chain: &str,
@@ -274,9 +280,10 @@ fn verdict(
                 }
                 "counter" | "log" => {}
                 "match" if always_matches(value, probe, guest) => {}
-                // The rest of the chain may not see the guests' packets.
+                // A conditional `return` may apply to guest packets, so the rest of the chain is not
+                // conclusive.
                 _ if rule["expr"].as_array()?.last()?.get("return").is_some() => return None,
-                // The rule applies to some of the guests' packets at most.
+                // The rule matches only some guest packets, or none, so it does not decide the verdict.
                 _ => break,
             }
         }
@@ -284,7 +291,7 @@ fn verdict(
     None
 }
 
-/// The verdict that a verdict map has for the probe.
+/// If `statement` is a verdict map, returns the verdict of its entry for the probe.
 fn mapped<'a>(statement: &'a Value, probe: &Probe, guest: Option<Ipv4Addr>) -> Option<&'a Value> {
     let map = statement.get("vmap")?;
     let is_for_probe = |entry: &&Value| {
@@ -297,6 +304,8 @@ fn mapped<'a>(statement: &'a Value, probe: &Probe, guest: Option<Ipv4Addr>) -> O
     map["data"]["set"].as_array()?.iter().find(is_for_probe)?.get(1)
 }
 
+/// Whether a `match` expression is true for every packet that the probe represents. An unsupported expression
+/// counts as no match.
 fn always_matches(condition: &Value, probe: &Probe, guest: Option<Ipv4Addr>) -> bool {
     let left = &condition["left"];
     let right = &condition["right"];
@@ -340,7 +349,7 @@ fn always_matches(condition: &Value, probe: &Probe, guest: Option<Ipv4Addr>) -> 
     }
 }
 
-/// Judges the output of `iptables-legacy -S` by its policies.
+/// Checks the output of `iptables-legacy -S` for a DROP policy without a rule that accepts the probe.
 fn in_legacy_table(program: &str, rules: &str, probes: &[Probe]) -> Vec<HostFinding> {
     let findings = ["forward", "input"].into_iter().filter_map(|hook| {
         let chain = hook.to_uppercase();

@@ -1,4 +1,5 @@
-//! The host's forwarding and firewall, with real packets between network namespaces.
+//! Tests of the host's forwarding rules and of firewall detection, with real packets between network
+//! namespaces.
 
 use std::path::Path;
 use std::process::{Child, Command};
@@ -17,7 +18,7 @@ fn sh(script: &str) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// Another host, whose default route leads through this one.
+/// A network namespace that simulates another host, whose default route goes through this one.
 struct Neighbor(Child);
 
 impl Neighbor {
@@ -66,7 +67,7 @@ fn only_guests_are_forwarded_and_other_firewalls_are_named() {
     if Command::new("iptables").arg("--version").output().is_err() {
         return test_env::skip("needs `iptables` (apt-get install iptables)");
     }
-    in_namespace("host_tests::inside");
+    in_namespace("host_tests::forwarding_and_firewalls_inside");
 }
 
 #[tokio::test]
@@ -84,12 +85,15 @@ async fn inside() {
     assert!(guest.reaches(LAN) && guest.reaches(SECOND) && second.is_cut_off_from(LAN));
 
     sh("nft flush ruleset");
-    assert!(second.reaches(LAN), "it is the rule that stops the packet");
+    assert!(
+        second.reaches(LAN),
+        "the packet must pass once the agent's rule is gone"
+    );
     host = Host::open("node01", dir.path()).unwrap();
     host.forward_for_guests().await.unwrap();
     assert!(second.is_cut_off_from(LAN));
 
-    // Docker starts, or the administrator makes the host a router, and later stops that.
+    // Docker or the administrator enables `ip_forward`, and later disables it again.
     ip_forward(1);
     host.forward_for_guests().await.unwrap();
     assert!(second.reaches(LAN));
@@ -107,7 +111,8 @@ async fn inside() {
     );
 }
 
-/// Each firewall blocks the guest and is named, and the suggested commands let the guest through.
+/// Checks for each firewall that it blocks the guest, that it is reported, and that the suggested commands
+/// unblock the guest.
 async fn firewalls(guest: &Neighbor, dir: &Path) {
     let traffic = |bridges: &[&str]| host_firewall::Traffic {
         guest: GUEST.parse().ok(),
@@ -137,7 +142,8 @@ async fn firewalls(guest: &Neighbor, dir: &Path) {
         ),
     ];
     if !test_env::requires_full("ufw") {
-        // Its configuration is a copy, which also keeps it from loading modules and changing kernel settings.
+        // ufw runs on a copy of its configuration, edited so that it neither loads modules nor changes kernel
+        // settings.
         let copy = dir.display();
         sh(&format!(
             "cp -a /etc/ufw {copy}/

@@ -1,7 +1,8 @@
-//! The part of the metadata service by which a guest proves who it is.
+//! The metadata service's endpoints that issue identity tokens to a guest.
 //!
-//! It needs a session as EC2's IMDSv2 has it: a PUT, then a header. A program in the guest that can be made to fetch an address for a
-//! stranger does neither.
+//! As in EC2's IMDSv2, a client first creates a session with a PUT request and then sends its secret in a
+//! header. This defends against server-side request forgery: a program in the guest that is tricked into
+//! fetching a URL does neither.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -20,17 +21,19 @@ use crate::hub_client::CurrentHub;
 
 const SESSION: &str = "x-aws-ec2-metadata-token";
 const LIFE: &str = "x-aws-ec2-metadata-token-ttl-seconds";
-/// Longest life of a session, in seconds.
 const MAX_LIFE_S: u64 = 21_600;
-/// Sessions of one guest; the oldest gives way.
+/// Maximum number of sessions per guest. Above it, the oldest session is evicted.
 const MAX_SESSIONS: usize = 64;
-/// A guest has the control plane asked no more often.
+/// Minimum interval between two token requests that one guest causes to the control plane.
 const PACE: Duration = Duration::from_millis(100);
 
+/// The state of one guest's identity endpoints.
 struct Desk {
+    /// The request for this guest's tokens, without the audience.
     who: VmTokenRequest,
+    /// The lock is held during a token request, which serializes the guest's requests for rate limiting.
     hub: Mutex<Option<CurrentHub>>,
-    /// Each with its end.
+    /// The secret and expiry time of each session, newest first.
     sessions: Mutex<VecDeque<(String, Instant)>>,
 }
 

@@ -13,7 +13,8 @@ use super::error::NetError;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Runs a command line of words without spaces, and returns its output.
+/// Runs `command` with `input` on stdin and returns its stdout. The command is split at spaces, without
+/// quoting.
 pub(super) async fn run(command: &str, input: &str) -> Result<String, NetError> {
     let failed = |reason: String| NetError::Host(format!("`{command}` failed: {reason}"));
     let mut words = command.split(' ');
@@ -40,19 +41,19 @@ pub(super) async fn run(command: &str, input: &str) -> Result<String, NetError> 
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Runs `ip` commands, one a line, up to the first that fails.
+/// Runs `ip` commands, one per line, and stops at the first failure.
 pub(super) async fn batch(script: &str) -> Result<(), NetError> {
     run("ip -batch -", script).await.map(drop)
 }
 
-/// Runs commands of `ip` or `tc` that remove what may not exist.
+/// Runs a batch of `ip` or `tc` commands and ignores failures. Used to remove objects that may not exist.
 pub(super) async fn try_all(program: &str, script: &str) {
     if let Err(error) = run(&format!("{program} -force -batch -"), script).await {
         tracing::debug!(%error, script, "nothing to remove");
     }
 }
 
-/// The objects that a command lists as JSON.
+/// Runs a command that prints a JSON array, and returns its elements.
 pub(super) async fn list(command: &str) -> Result<Vec<Value>, NetError> {
     serde_json::from_str(&run(command, "").await?)
         .map_err(|error| NetError::Host(format!("cannot read the output of `{command}`: {error}")))
@@ -70,7 +71,7 @@ pub(super) async fn link(device: &str) -> Result<Option<Value>, NetError> {
     Ok(list(&format!("ip -j -d link show dev {device}")).await?.pop())
 }
 
-/// Deletes those of the devices that exist.
+/// Deletes the given devices, skipping those that do not exist.
 pub(super) async fn delete(devices: &[&str]) -> Result<(), NetError> {
     for device in devices {
         if exists(device) {

@@ -1,6 +1,7 @@
-//! Spoofing and isolation, with real packets. Each scenario runs over IPv4 and IPv6, on first and second NICs.
+//! Tests of anti-spoofing and isolation with real packets. Each scenario runs over IPv4 and IPv6, on first
+//! and second NICs.
 //!
-//! What a rule stops is first shown to arrive without it.
+//! A test first shows that a packet arrives without the firewall rule, and then that the rule drops it.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
@@ -17,12 +18,12 @@ use crate::config::LanConfig;
 
 const METADATA: IpAddr = IpAddr::V4(Ipv4Addr::new(169, 254, 169, 254));
 
-/// Runs the ignored test `net::INNER` in a network namespace of its own.
+/// Runs the ignored test `net::{inner}` in its own network namespace.
 pub(super) fn in_namespace(inner: &str) {
     Variant::default().run(inner);
 }
 
-/// What a script lists of IPv6; nothing on a kernel without it.
+/// Runs a script that lists IPv6 state. Returns an empty string if the kernel has no IPv6.
 fn ipv6_state(script: &str) -> String {
     if super::ipv6::is_available() {
         shell(script)
@@ -31,7 +32,7 @@ fn ipv6_state(script: &str) -> String {
     }
 }
 
-/// Defines one test per variant, so that each is reported and scheduled on its own.
+/// Defines one test per variant, so that each is reported and scheduled separately.
 macro_rules! variants {
     ($($name:ident: $ipv6:literal, $nic:literal;)*) => {$(
         mod $name {
@@ -43,7 +44,7 @@ macro_rules! variants {
             }
 
             #[test]
-            fn networks_reach_from_machine_to_machine() {
+            fn networks_span_two_hosts() {
                 VARIANT.run("isolation_tests::two_machines_inside");
             }
         }
@@ -57,7 +58,8 @@ variants! {
     second_nic_ipv6: true, 1;
 }
 
-/// Attaches Ann and Bob of one project, and Eve of another, to the shared network. `adapt` changes their ports.
+/// Attaches three guests to the shared network: Ann and Bob in one project, and Eve in another. `adapt`
+/// modifies their port settings.
 pub(super) async fn three_guests(node: &Node, adapt: impl Fn(Guest) -> Guest) -> [Wire; 3] {
     let variant = Variant::current();
     let [ann, bob, eve] =
@@ -100,7 +102,7 @@ async fn guests_are_kept_apart_inside() {
 }
 
 pub(super) async fn projects_are_apart(node: &Node, bob: &Wire, eve: &Wire) {
-    // As an older control plane has it: no groups, and all may pass.
+    // An older control plane assigns no security groups, which allows all traffic.
     node.routed.regroup(&bob.guest.id, &[]).await.unwrap();
     eve.text_arrives(5000, bob, 9, "eve was here").await;
     node.routed
@@ -122,13 +124,13 @@ pub(super) async fn nobody_speaks_as_another(node: &Node, ann: &Wire, bob: &Wire
     let offer = eve.text((ann.address, server), bob, client, "an offer");
     let mut thief = eve.text((ann.address, 6001), bob, 9, "a thief");
     thief[6..12].copy_from_slice(&ann.guest.mac);
-    // Without her rules Eve can be Ann.
+    // Without the anti-spoofing rules of her port, Eve can impersonate Ann.
     node.nft(node.unguard, eve);
     eve.arrives(&forged, bob, b"ann, honestly").await;
     eve.arrives(&offer, bob, b"an offer").await;
     eve.arrives(&thief, bob, b"a thief").await;
     node.routed.write_anew().await;
-    // With them she cannot.
+    // With the rules restored, the forged packets are dropped.
     node.is_dropped(eve, &forged, (eve, "source"), bob, b"ann, honestly")
         .await;
     node.is_dropped(eve, &thief, (eve, "mac"), bob, b"a thief").await;
@@ -137,7 +139,8 @@ pub(super) async fn nobody_speaks_as_another(node: &Node, ann: &Wire, bob: &Wire
         .await;
 }
 
-/// Eve asks for the gateway in Ann's name, which makes the node record her MAC address for Ann's address.
+/// Eve sends an ARP request or neighbor solicitation for the gateway with Ann's address as the source. Unless
+/// it is dropped, the node records Eve's MAC address for Ann's address.
 async fn nobody_claims_anothers_address(node: &Node, ann: &Wire, eve: &Wire) {
     let mac = eve.guest.mac;
     let gateway = Variant::current().gateway(&eve.guest);
@@ -164,9 +167,10 @@ async fn nobody_claims_anothers_address(node: &Node, ann: &Wire, eve: &Wire) {
     node.is_dropped(eve, &question, (eve, reason), eve, &answer).await;
 }
 
-/// The node's metadata service has only an IPv4 address, also for dual-stack guests.
+/// A guest reaches the metadata service only from its own address. The service has only an IPv4 address, even
+/// for dual-stack guests.
 async fn metadata_is_ones_own(node: &Node, ann: &Wire, eve: &Wire) {
-    // The service takes the connection: something comes from port 80 to that one.
+    // The source and destination ports of the service's reply, which shows that it accepted the connection.
     let taken = |port: u16| [[0, 80], port.to_be_bytes()].concat();
     let ask = |as_: &Wire, port| eve.frame(&syn((as_.guest.address.into(), port), (METADATA, 80), &[]));
     eve.arrives(&ask(eve, 7000), eve, &taken(7000)).await;
@@ -222,7 +226,7 @@ pub(super) async fn rules_change_live(node: &Node, ann: &Wire, bob: &Wire) {
     node.tell(only(&[9, 10])).await;
     ann.text_arrives(8000, bob, 9, "one").await;
     ann.text_arrives(8001, bob, 10, "two").await;
-    // Replies pass, though no rule lets Bob begin.
+    // Replies pass, although no rule lets Bob open a connection.
     bob.text_arrives(9, ann, 8000, "yes").await;
     node.tell(only(&[10])).await;
     let sent = ann.text((ann.address, 8000), bob, 9, "one more");
@@ -232,11 +236,12 @@ pub(super) async fn rules_change_live(node: &Node, ann: &Wire, bob: &Wire) {
     bob.text_arrives(10, ann, 8001, "yes, too").await;
     assert!(
         node.count(bob, "ingress").await > before,
-        "a change has reset the counters"
+        "the rule update reset the counters"
     );
 }
 
-/// The same conversation in two networks with the same addresses, and its replies.
+/// Sends identical flows and their replies in two networks with the same addresses, and checks that none
+/// reaches the other network.
 async fn namesakes_talk([red5, red6, blue5, blue6]: [&Wire; 4]) {
     red5.text_arrives(5000, red6, 9, "to red").await;
     blue5.text_arrives(5000, blue6, 9, "to blue").await;
@@ -246,7 +251,8 @@ async fn namesakes_talk([red5, red6, blue5, blue6]: [&Wire; 4]) {
     assert!(!blue5.has_heard(b"red answers") && !red5.has_heard(b"blue answers"));
 }
 
-/// Two networks with the same addresses on one machine are not confused, also not by the outside.
+/// Two networks with the same addresses on one host stay separate, including their connections to external
+/// hosts.
 async fn namesakes_are_told_apart(node: &Node, shared: &Wire) {
     let variant = Variant::current();
     node.tell(vec![open()]).await;
@@ -255,13 +261,13 @@ async fn namesakes_are_told_apart(node: &Node, shared: &Wire) {
     let blue5 = node.plug(&variant.member("blue-5", 2, 5), "open").await;
     let blue6 = node.plug(&variant.member("blue-6", 2, 6), "open").await;
     namesakes_talk([&red5, &red6, &blue5, &blue6]).await;
-    // The outside sees two, and each hears what is for it.
+    // An external host sees two distinct connections, and each guest receives its own reply.
     let outside = Wire::outside();
     node.routed.count_now().await;
     for (guest, question, answer) in [(&red5, "red asks", "for red"), (&blue5, "blue asks", "for blue")] {
         let started = Instant::now();
         let seen = loop {
-            assert!(started.elapsed() < LIMIT, "the outside hears nothing");
+            assert!(started.elapsed() < LIMIT, "the external host received nothing");
             guest.send_frame(&guest.text((guest.address, 5001), &outside, 53, question));
             let asked = outside.heard.recv_timeout(Duration::from_millis(200));
             if let Some(asked) = asked.ok().filter(|asked| asked.ends_with(question.as_bytes())) {
@@ -275,11 +281,11 @@ async fn namesakes_are_told_apart(node: &Node, shared: &Wire) {
         let reply = outside.frame(&udp((outside.address, 53), (seen.ip(), seen.port()), answer));
         outside.arrives(&reply, guest, answer.as_bytes()).await;
     }
-    // The name servers of other machines (port 9 here) are asked by the node only.
+    // Only the node may query the DNS servers of other hosts (port 9 in this test); its guests may not.
     let past = red5.text((red5.address, 5003), &outside, 9, "past its node");
     node.is_dropped(&red5, &past, (&red5, "egress"), &outside, b"past its node")
         .await;
-    // Nor does one reach the network that all projects share.
+    // A private network cannot reach the shared network either.
     let stray = red5.text((red5.address, 5002), shared, 10, "astray");
     node.is_dropped(&red5, &stray, (&red5, "egress"), shared, b"astray")
         .await;
@@ -290,11 +296,11 @@ async fn namesakes_are_told_apart(node: &Node, shared: &Wire) {
     assert!(!rules.contains("fwmark 0x4848"), "{rules}");
 }
 
-/// The rules stand while no agent runs, a new one keeps them for guests that it does not know yet, and removes all with the
-/// last of them.
+/// The rules stay in force while no agent runs. A restarted agent keeps the rules of guests that it has not
+/// adopted yet, and removes all rules when the last guest is detached.
 async fn an_agent_that_comes_back_finds_all(counted: u64, [ann, bob, eve]: [&Wire; 3], dir: &Path) {
     let node = Node::start("node01", dir).await;
-    // Nobody has told this one about groups: it has them from its file.
+    // This agent has received no security groups, so it must have loaded them from its file.
     node.routed
         .attach(&ann.guest, &["p1/default".to_owned()])
         .await
@@ -304,9 +310,9 @@ async fn an_agent_that_comes_back_finds_all(counted: u64, [ann, bob, eve]: [&Wir
     node.is_dropped(eve, &sent, (bob, "ingress"), bob, b"still eve")
         .await;
     ann.text_arrives(9001, bob, 10, "still ann").await;
-    // Somebody flushes the machine's rules: they are written again.
+    // If another program flushes the host's ruleset, the agent writes its rules again.
     shell("nft flush ruleset");
-    wait::until_async("the rules are back", LIMIT, async || {
+    wait::until_async("the rules are restored", LIMIT, async || {
         !node.routed.drops(&ann.guest.id).is_empty()
     })
     .await;
@@ -329,8 +335,8 @@ async fn an_agent_that_comes_back_finds_all(counted: u64, [ann, bob, eve]: [&Wir
     node.stop().await;
 }
 
-/// A machine of a cluster in the network namespace of the thread that makes it, with a network card `lan0`. The last of its
-/// guests accepts only what comes from outside.
+/// Starts a cluster node in the calling thread's network namespace, which must have an interface `lan0`, and
+/// attaches `guests`. The last guest accepts only traffic from outside the cluster.
 async fn machine(number: u8, guests: &[Guest], dir: &Path) -> (Node, Vec<Wire>) {
     let node = Node::start(&format!("node0{number}"), dir).await;
     let lan = LanConfig {
@@ -370,9 +376,9 @@ async fn close(node: Node, guests: &[Guest]) {
     node.stop().await;
 }
 
-/// Two machines with a cable between them; the second one is a thread with a network namespace of its own.
+/// Two hosts connected by a veth pair. The second host is a thread with its own network namespace.
 #[tokio::test]
-#[ignore = "run by `networks_reach_from_machine_to_machine` in a network namespace of its own"]
+#[ignore = "run by `networks_span_two_hosts` in a network namespace of its own"]
 async fn two_machines_inside() {
     let variant = Variant::current();
     let guests = |last: u8| {
@@ -427,7 +433,7 @@ async fn two_machines_inside() {
     namesakes_talk([red5, red6, blue5, blue6]).await;
     shared5.text_arrives(5000, shared6, 9, "shared").await;
     shared6.text_arrives(9, shared5, 5000, "shared answers").await;
-    // A guest on another machine is not `outside`.
+    // A guest on another host does not count as `outside`.
     closed.text_arrives(5000, red6, 9, "from closed").await;
     let sent = red6.text((red6.address, 6000), closed, 10, "a neighbor");
     node.is_dropped(red6, &sent, (closed, "ingress"), closed, b"a neighbor")
@@ -435,7 +441,8 @@ async fn two_machines_inside() {
     let tunnel = at_second("ip -o link show hx2");
     private_networks_stay_closed(&node, red5, [blue6, shared6], &tunnel).await;
 
-    // A machine that knew another one for a guest's address hears that it is here now.
+    // A host that has cached another MAC address for a guest learns the new one when the guest is routed
+    // here.
     let address = shared5.address;
     at_second(&format!(
         "ip neigh replace {address} lladdr 02:00:00:00:00:99 dev lan0 nud stale"
@@ -464,8 +471,8 @@ fn bring_up(machine: u8) {
     }
 }
 
-/// A guest reaches neither another private network, by forging a tunnel's packets, nor the shared network through NAT.
-/// `tunnel` describes the other machine's device of the network of `blue`.
+/// A guest can reach neither another private network by forging tunnel packets, nor the shared network
+/// through NAT. `tunnel` is the `ip link` output for the other host's tunnel device of the network of `blue`.
 async fn private_networks_stay_closed(node: &Node, red: &Wire, [blue, shared]: [&Wire; 2], tunnel: &str) {
     let mac = super::guest::parse_mac(word_after(tunnel, "link/ether").unwrap()).unwrap();
     let inner = udp((red.address, 6000), (blue.address, 9), "a red one");

@@ -1,4 +1,5 @@
-//! The kernel's links, addresses, routes, routing rules and traffic filters, and the facts that the agent expects of them.
+//! Reads the kernel's links, addresses, routes, routing rules and traffic filters, and checks them against
+//! the state that the agent expects ([`Fact`]).
 //!
 //! Attribute numbers are those of `linux/{if_link,if_addr,rtnetlink,fib_rules,neighbour}.h`.
 
@@ -17,7 +18,7 @@ pub(super) const IPV4: u8 = 2;
 pub(super) const IPV6: u8 = 10;
 const BRIDGE: u8 = 7;
 pub(super) const LOCAL_TABLE: u32 = 255;
-/// For iptables and ip6tables.
+/// The bridge attributes that pass frames to iptables and to ip6tables.
 const IFLA_BR_NF_CALL: [u16; 2] = [36, 37];
 const IFF_UP: u32 = 1;
 const IFF_LOWER_UP: u32 = 1 << 16;
@@ -30,9 +31,9 @@ pub(super) struct Link {
     flags: u32,
     mtu: u32,
     master: Option<u32>,
-    /// Empty for hardware.
+    /// The link type, such as `bridge` or `veth`. Empty for a hardware device.
     kind: String,
-    /// A bridge that passes its IPv4 and IPv6 frames to the firewall.
+    /// Whether the link is a bridge that passes its IPv4 and IPv6 frames to the firewall.
     calls_firewall: bool,
 }
 
@@ -73,8 +74,9 @@ impl Links {
         self.get(name).is_some_and(|link| link.kind == "bridge")
     }
 
-    /// Whether an interface exists and is down or unplugged. A bridge keeps its own carrier while any guest is attached, so its
-    /// outward ports decide; one without any is a host-only bridge.
+    /// Whether an interface exists but is down or has no carrier. A bridge has carrier while any guest is
+    /// attached, so its uplink ports are checked instead. A bridge without uplinks is host-only and counts as
+    /// connected.
     pub(super) fn lacks_carrier(&self, name: &str) -> bool {
         let Some(link) = self.get(name) else { return false };
         if link.kind != "bridge" || link.flags & IFF_UP == 0 {
@@ -124,7 +126,7 @@ pub(super) fn rules(client: &mut Client) -> io::Result<Vec<Rule>> {
 #[repr(u32)]
 pub(super) enum Hook {
     Ingress = 0xffff_fff2,
-    /// Of a `clsact` qdisc.
+    /// The egress hook of a `clsact` qdisc.
     Egress = 0xffff_fff3,
     /// The root qdisc `1:`.
     Root = 0x1_0000,
@@ -132,7 +134,7 @@ pub(super) enum Hook {
 
 pub(super) const TCA_BPF_NAME: u16 = 7;
 
-/// The filters at a hook: BPF filters by their name, others by their kind.
+/// Lists the filters at a hook: BPF filters by their name, others by their kind.
 pub(super) fn filters(index: u32, hook: Hook) -> io::Result<Vec<String>> {
     let header = [0, index, 0, hook as u32, 0].map(u32::to_ne_bytes).concat();
     Client::open(libc::NETLINK_ROUTE)?.dump(libc::RTM_GETTFILTER, &header, |body| {
@@ -150,28 +152,30 @@ fn ip(bytes: &[u8]) -> Option<IpAddr> {
         .ok()
 }
 
-/// Something that must be true of the kernel. It is displayed as what is wrong if it is not.
+/// A condition that the agent expects the kernel's network state to meet. Its `Display` text describes the
+/// violation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Fact {
     Up(String),
     Mtu(String, u16),
     Group(String, u32),
     CallsFirewall(String),
-    /// A device is a port of this bridge, or of none.
+    /// The device is a port of the given bridge, or of no bridge if that is `None`.
     Master(String, Option<String>),
     Address(String, IpAddr),
-    /// A table routes a destination to a device.
+    /// The table routes the destination to the device.
     Route(u32, IpNet, String),
-    /// A table routes an address to any tap: on a machine with several nodes, a migration's target takes the route over.
+    /// The table routes the address to some tap. Any tap is accepted because, on a host with several nodes, a
+    /// migration's target takes over the route.
     GuestRoute(u32, IpAddr),
-    /// An address of a device is not one of the whole host.
+    /// The device's address is not in the routing table `local`, so it is not local to the whole host.
     NotLocal(String, IpAddr),
-    /// An IPv4 rule of this priority leads to a table.
+    /// An IPv4 routing rule with this priority selects the table.
     Rule {
         priority: u32,
         table: u32,
     },
-    /// A tunnel sends broadcasts to a node.
+    /// The tunnel device floods broadcasts to the node at this address.
     Floods(String, IpAddr),
     Qdisc(String, &'static str),
     Filter(String, Hook, String),
@@ -200,7 +204,7 @@ impl fmt::Display for Fact {
     }
 }
 
-/// What the kernel has now. Devices are given by their index.
+/// A snapshot of the kernel's network state. Devices are identified by their index.
 #[derive(Debug)]
 pub(super) struct Snapshot {
     pub(super) links: Links,
@@ -219,7 +223,7 @@ fn address(body: &[u8]) -> Option<(u32, IpAddr)> {
     Some((u32_at(body, 4)?, ip(own?)?))
 }
 
-/// None of the agent's routes has a gateway.
+/// Parses a route. Routes with a gateway are skipped, because no expected route has one.
 fn route(body: &[u8]) -> Option<(u32, IpNet, u32)> {
     let attributes = body
         .get(12..)
@@ -247,7 +251,7 @@ fn qdisc(body: &[u8]) -> Option<(u32, String)> {
 }
 
 impl Snapshot {
-    /// Blocks for as long as the routing tables take to list.
+    /// Reads the current state. Blocks while the kernel dumps its routing tables.
     pub(super) fn read() -> io::Result<Self> {
         let links = Links::read()?;
         let mut client = Client::open(libc::NETLINK_ROUTE)?;

@@ -1,6 +1,8 @@
-//! Guests of several machines reach each other, and the machines reach them, over the link that joins the machines:
-//! the guests' network is routed to that link, and each machine answers there for its own guests (proxy ARP). Nobody
-//! needs to be told where a guest is; if the machines share no link, a tunnel takes its place.
+//! Connects guests and hosts across the cluster's LAN.
+//!
+//! Each host routes the guests' address range to the LAN interface and answers ARP there for its own guests
+//! (proxy ARP), so no host needs to know where a guest runs. If the hosts share no link, a tunnel replaces
+//! it.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -18,7 +20,7 @@ use super::kernel::Fact;
 use super::{layout, overlay, wireguard};
 use crate::config::LanConfig;
 
-/// This machine's end of the link.
+/// This host's interface on the cluster's LAN.
 #[derive(Debug, Clone)]
 pub(super) struct Link {
     pub(super) index: u32,
@@ -26,7 +28,7 @@ pub(super) struct Link {
     pub(super) address: IpAddr,
     pub(super) prefix: u8,
     pub(super) mtu: u32,
-    /// The shared network is tunneled too, not routed to the link.
+    /// Whether the shared network is also tunneled, instead of being routed over the link.
     pub(super) tunnels_shared: bool,
     pub(super) encrypted: bool,
 }
@@ -44,7 +46,8 @@ impl Link {
 /// The MTU of a tap.
 pub(super) const ETHERNET_MTU: u16 = 1500;
 
-/// The largest packet of a guest in `network` that reaches the other machines whole, up to `wanted`.
+/// Returns the largest MTU, up to `wanted`, at which a guest in `network` reaches other hosts without
+/// fragmentation.
 pub(super) fn guest_mtu(link: Option<&Link>, network: u16, wanted: Option<u16>) -> u16 {
     let wanted = wanted.unwrap_or(ETHERNET_MTU);
     let Some(link) = link else { return wanted };
@@ -78,7 +81,7 @@ fn failed(action: &'static str, source: impl std::error::Error) -> NetError {
     }
 }
 
-/// The interface that has the address.
+/// Finds the interface that has `address`.
 async fn interface(netlink: &Handle, address: IpAddr) -> Result<Link, NetError> {
     let mut all = netlink.address().get().execute();
     let listed = |error| failed("list this machine's addresses", error);
@@ -92,7 +95,7 @@ async fn interface(netlink: &Handle, address: IpAddr) -> Result<Link, NetError> 
             let name =
                 if_indextoname(index).map_err(|error| failed("find the name of an interface", error))?;
             let name = name.to_string_lossy().into_owned();
-            // Tunnels over the link have the same address.
+            // Skip tunnel devices, which have the same address as the link.
             if !name.starts_with(layout::TUNNEL_PREFIX) {
                 let mtu = link_mtu(netlink, index).await?;
                 return Ok(Link {
@@ -112,7 +115,7 @@ async fn interface(netlink: &Handle, address: IpAddr) -> Result<Link, NetError> 
     )))
 }
 
-/// The kernel settings of a device on which the node answers for its guests.
+/// Returns the sysctl settings for a device on which the node answers ARP for its guests.
 pub(super) fn settings(device: &str) -> Vec<(String, &'static str)> {
     vec![
         (forwarding_setting(device), "1"),
@@ -124,7 +127,7 @@ pub(super) fn settings(device: &str) -> Vec<(String, &'static str)> {
     ]
 }
 
-/// What [`join`] finds and establishes.
+/// Returns the kernel state that [`join`] requires or establishes.
 pub(super) fn facts(link: &Link, lan: &LanConfig) -> Vec<Fact> {
     let mut facts = vec![
         Fact::Up(link.name.clone()),
@@ -142,7 +145,7 @@ pub(super) fn facts(link: &Link, lan: &LanConfig) -> Vec<Fact> {
     facts
 }
 
-/// Sets the link up for guests. Done again it changes nothing.
+/// Configures the LAN interface to carry guest traffic. Idempotent.
 pub(super) async fn join(
     netlink: &Handle,
     host: &mut Host,

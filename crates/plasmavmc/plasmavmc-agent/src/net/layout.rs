@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 pub(super) const TUNNEL_PORT: u16 = 14789;
 /// The device through which tunnels run when they are encrypted.
 pub(super) const WIREGUARD_DEVICE: &str = "hwg0";
-/// Its UDP port.
+/// UDP port of the WireGuard device.
 pub(super) const WIREGUARD_PORT: u16 = 14790;
 /// Prefix of the tunnel device names.
 pub(super) const TUNNEL_PREFIX: &str = "hx";
@@ -14,9 +14,10 @@ pub(super) const TUNNEL_PREFIX: &str = "hx";
 const MARK: u32 = 0x4848_0000;
 /// The mark of a load balancer's packets, which the host forwards although neither interface is a guest's.
 pub(super) const BALANCED_MARK: u32 = 0x484c_0000;
-/// High bits of the marks and stamps of the `gate`; the low bits are the firewall's generation.
+/// High bits of the packet marks and stamps that the `gate` module uses. The low bits are the firewall's
+/// generation.
 pub(super) const GATE_MARK: u32 = 0x4847_0000;
-/// The mark of the frames that the agent writes to a tap, which no firewall sees.
+/// The mark of frames that the agent writes to a tap. They bypass the firewall.
 pub(super) const AGENT_MARK: u32 = 0x4846_0000;
 /// Prefix of the veth pair through which a node reaches its own external addresses.
 pub(super) const HAIRPIN_PREFIX: &str = "hl";
@@ -36,7 +37,8 @@ pub(super) fn is_tunnel(interface: &str) -> bool {
         .is_some_and(|number| number.parse::<u16>().is_ok())
 }
 
-/// Whether an interface is one of those between a tap and a bridge of the host: `hb`, a letter and 12 hexadecimal digits.
+/// Whether an interface is one of the devices between a tap and a host bridge. Their names are `hb`, a letter
+/// and 12 hexadecimal digits.
 fn is_bridged_port(interface: &str) -> bool {
     let id = interface.strip_prefix("hb").and_then(|rest| rest.get(1..));
     id.is_some_and(|id| id.len() == 12 && id.bytes().all(|digit| digit.is_ascii_hexdigit()))
@@ -55,7 +57,8 @@ pub(super) const fn mark(network: u16) -> u32 {
     MARK | network as u32
 }
 
-/// The network that a mark selects; 0, the shared one, unless [`mark`] made it.
+/// Returns the network that a mark selects, or 0 (the shared network) if the mark does not come from
+/// [`mark`].
 pub(super) fn network_of(mark: u32) -> u16 {
     u16::try_from(mark ^ MARK).unwrap_or(0)
 }

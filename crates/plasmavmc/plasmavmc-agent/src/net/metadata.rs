@@ -1,4 +1,4 @@
-//! The metadata service of one guest, which is identified by the tap that the request arrives on.
+//! The metadata service of one guest. The guest is identified by the tap on which the request arrives.
 //!
 //! It serves the same settings in three layouts: NoCloud, EC2 and OpenStack. Each layout is a table of files; directory
 //! listings are derived from the table, so a client that walks them never meets a 404.
@@ -20,11 +20,11 @@ use super::seed;
 /// Where a guest finds the files of its NoCloud seed.
 pub(super) const SEED_URL: &str = "http://169.254.169.254/nocloud/";
 
-/// The versions that are listed: those that cloud-init and CirrOS ask for. Any other date is served too.
+/// The listed API versions, which are those that cloud-init and CirrOS request. Any other date is served too.
 const EC2_VERSIONS: &str = "1.0\n2009-04-04\n2016-09-02\n2018-09-24\n2021-03-23\nlatest\n";
 const OPENSTACK_VERSIONS: &str = "2012-08-10\n2013-04-04\n2013-10-17\n2015-10-15\n2018-08-27\nlatest\n";
 
-/// Contents by path.
+/// File contents by path.
 type Files = BTreeMap<String, Vec<u8>>;
 
 pub(super) fn router(guest: Guest) -> Router {
@@ -48,7 +48,7 @@ async fn serve(State(guest): State<Arc<Guest>>, uri: Uri) -> Response {
     ([(CONTENT_TYPE, content_type)], body).into_response()
 }
 
-/// Trailing and repeated slashes make no difference, as on EC2.
+/// Returns the response body for a path. As on EC2, trailing and repeated slashes are ignored.
 fn lookup(guest: &Guest, path: &str) -> Option<Vec<u8>> {
     let segments: Vec<&str> = path.split('/').filter(|segment| !segment.is_empty()).collect();
     match segments.as_slice() {
@@ -75,7 +75,8 @@ fn is_version(text: &str) -> bool {
     matches!(text, "latest" | "1.0") || shape.eq(*b"0000-00-00")
 }
 
-/// A file, or the listing of a directory, in which the names of directories end with a slash.
+/// Returns a file's contents or a directory's listing. In a listing, the names of directories end with a
+/// slash.
 fn read(mut files: Files, segments: &[&str]) -> Option<Vec<u8>> {
     if let Some(content) = files.remove(&segments.join("/")) {
         return Some(content);
@@ -88,7 +89,8 @@ fn read(mut files: Files, segments: &[&str]) -> Option<Vec<u8>> {
     (!entries.is_empty()).then(|| Vec::from_iter(entries).join("\n").into())
 }
 
-/// All four files are always there: cloud-init asks ten times for one that is missing.
+/// Builds the NoCloud layout. All four files always exist, because cloud-init requests a missing file ten
+/// times.
 fn nocloud(guest: &Guest) -> Files {
     let user_data = seed::user_data(guest).unwrap_or_else(|| seed::EMPTY_USER_DATA.into());
     Files::from([
@@ -142,7 +144,7 @@ fn ec2(guest: &Guest) -> Files {
         ]);
     }
     if !guest.ssh_keys.is_empty() {
-        // All keys are in entry 0, one per line: many clients read no other.
+        // All keys are in entry 0, one per line, because many clients read only that entry.
         let keys = guest.ssh_keys.iter().flat_map(|key| [key.trim(), "\n"]);
         values.push(("public-keys/0/openssh-key".to_owned(), keys.collect()));
     }
@@ -213,7 +215,7 @@ mod tests {
         }
     }
 
-    /// Through the router as the agent builds it. `None`: 404.
+    /// Requests `path` from the same router that the agent builds. Returns `None` for a 404.
     async fn fetch(guest: &Guest, path: &str) -> Option<String> {
         let router = router(guest.clone()).merge(identity::router(guest, None));
         let request = Request::get(path).body(Body::empty()).unwrap();

@@ -1,4 +1,5 @@
-//! How guests reach the world: routed over taps where the agent may, else QEMU's user network.
+//! Guest networking. Guests are routed over tap devices if the agent has the privileges for that, and use
+//! QEMU's user-mode network otherwise.
 
 mod allowed;
 mod announce;
@@ -77,7 +78,7 @@ pub(crate) enum Network {
 }
 
 impl Network {
-    /// Guests get tokens of their identity from there.
+    /// Sets the control-plane connection from which the metadata service fetches identity tokens for guests.
     pub(crate) fn with_hub(mut self, hub: crate::hub_client::CurrentHub) -> Self {
         if let Self::Routed(routed) = &mut self {
             routed.hub = Some(hub);
@@ -85,7 +86,8 @@ impl Network {
         self
     }
 
-    /// Decides by the wish and by trying. Never falls back from an explicit wish.
+    /// Opens the network in the configured mode. `Auto` tries routed mode and falls back to user mode; an
+    /// explicitly configured mode never falls back.
     pub(crate) async fn open(
         agent: &AgentConfig,
         data_dir: &std::path::Path,
@@ -120,7 +122,7 @@ impl Network {
         }
     }
 
-    /// `routed` or `user`, as the protocol says it.
+    /// Returns the mode's name in the agent protocol: `routed` or `user`.
     pub(crate) fn mode(&self) -> &'static str {
         match self {
             Self::Routed(_) => "routed",
@@ -128,12 +130,14 @@ impl Network {
         }
     }
 
-    /// Makes everything that the guest's network card needs; done again it changes nothing.
-    /// `groups` are ids of security groups; `running` says that the guest runs already (after a restart of the agent).
+    /// Sets up everything that the guest's NIC needs. Idempotent.
+    ///
+    /// `groups` are security group ids. `running` is true if the guest is already running, as after an agent
+    /// restart.
     async fn attach(&self, guest: &Guest, groups: &[String], running: bool) -> Result<Attachment, NetError> {
         match self {
             Self::Routed(routed) => {
-                // One that runs already is left in peace.
+                // The addresses of a running guest are not checked, so that it keeps its network.
                 if guest.network > 0 && !guest.bridged && !running {
                     own::check_addresses(guest.subnet())?;
                 }
@@ -141,10 +145,11 @@ impl Network {
                 ipv6.map_or(Ok(()), ipv6::check_addresses)?;
                 let mut attachment = routed.attach_port(guest, groups).await?;
                 if !running && guest.options.index == 0 {
-                    // cloud-init needs only the metadata service, so a guest is not kept from starting for lack of the drive.
+                    // cloud-init can use the metadata service instead, so a missing seed drive does not
+                    // prevent the start.
                     match seed::make(&routed.seeds, guest, guest.seed_syntax).await {
                         Ok(drive) => attachment.seed = Some(drive),
-                        // A bridged guest has nothing else.
+                        // A bridged guest has no metadata service, so it needs the drive.
                         Err(error) if guest.bridged => return Err(error.into()),
                         Err(error) => {
                             tracing::warn!(vm = %guest.instance, error = %chain(&error), "cannot create the guest's NoCloud drive");
@@ -157,7 +162,7 @@ impl Network {
         }
     }
 
-    /// Puts a guest that runs into other security groups; nothing happens when it is in them already.
+    /// Sets the security groups of a running guest. Does nothing if they are unchanged.
     pub(crate) async fn regroup(&self, id: &MachineId, groups: &[String]) -> Result<(), NetError> {
         match self {
             Self::Routed(routed) => routed.regroup(id, groups).await,
@@ -165,7 +170,7 @@ impl Network {
         }
     }
 
-    /// Sends everything for a guest that was on standby to it from now on.
+    /// Starts routing traffic to a guest that was on standby.
     pub(crate) async fn route(&self, guest: &Guest) -> Result<(), NetError> {
         match self {
             Self::Routed(routed) => routed.route(guest).await,
@@ -173,7 +178,7 @@ impl Network {
         }
     }
 
-    /// Takes over what the control plane says of security groups.
+    /// Applies a security group update from the control plane.
     pub(crate) async fn firewall(&self, told: Firewall) -> Result<(), NetError> {
         match self {
             Self::Routed(routed) => routed.firewall(told).await,
@@ -181,7 +186,7 @@ impl Network {
         }
     }
 
-    /// Takes over the control plane's bridged networks and overlay.
+    /// Applies the control plane's bridged networks and overlay configuration.
     pub(crate) async fn set_host_networks(&self, wanted: HostNetworks) -> Result<(), NetError> {
         match self {
             Self::Routed(routed) => routed.set_host_networks(wanted).await,
@@ -197,12 +202,13 @@ impl Network {
         }
     }
 
-    /// Whether security groups are kept to here. In QEMU's user network guests see nobody but this machine.
+    /// Whether this node enforces security groups. In QEMU's user-mode network, guests see only this host.
     pub(crate) const fn has_firewall(&self) -> bool {
         matches!(self, Self::Routed(_))
     }
 
-    /// Whether the node takes VMs of dual-stack networks. In user mode, those of the shared network get only IPv4.
+    /// Whether the node accepts VMs on dual-stack networks. In user mode, VMs on the shared network get only
+    /// IPv4.
     pub(crate) fn has_ipv6(&self) -> bool {
         !self.has_firewall() || ipv6::is_available()
     }
@@ -215,7 +221,8 @@ impl Network {
         }
     }
 
-    /// Whether a guest can be cut off from other hosts: by a security group, or because none has outbound access.
+    /// Whether a guest can be isolated from other hosts, either by a security group or because no guest has
+    /// outbound access.
     pub(crate) const fn can_isolate(&self) -> bool {
         match self {
             Self::Routed(_) => true,
@@ -223,7 +230,7 @@ impl Network {
         }
     }
 
-    /// What is wrong with the host's own network for guests.
+    /// Returns the problems in the host's network configuration that affect guests.
     pub(crate) async fn host_findings(&self) -> Vec<HostFinding> {
         match self {
             Self::Routed(routed) => routed.findings().await,
@@ -231,7 +238,7 @@ impl Network {
         }
     }
 
-    /// Which other nodes this one reaches in each network of its guests.
+    /// Probes which other nodes this node can reach in each network of its guests.
     pub(crate) async fn probe_networks(&self) -> Vec<reachability::NetworkProbe> {
         match self {
             Self::Routed(routed) => routed.probe_networks().await,
@@ -239,7 +246,7 @@ impl Network {
         }
     }
 
-    /// Packets of or to a guest that were dropped, by reason.
+    /// Returns the number of dropped packets to or from a guest, by reason.
     pub(crate) fn drops(&self, id: &MachineId) -> BTreeMap<&'static str, u64> {
         match self {
             Self::Routed(routed) => routed.drops_of_all(id),
@@ -247,7 +254,8 @@ impl Network {
         }
     }
 
-    /// Bytes that a guest has received and sent since its network card was made; none are counted in QEMU's user network.
+    /// Returns the bytes that a guest has received and sent since its NICs were created. User mode does not
+    /// count traffic.
     pub(crate) fn traffic(&self, id: &MachineId) -> (u64, u64) {
         match self {
             Self::Routed(routed) => routed.traffic_of_all(id),
@@ -255,7 +263,7 @@ impl Network {
         }
     }
 
-    /// The MAC address by which a guest knows its gateway.
+    /// Returns the MAC address of the gateway, as the guest sees it.
     pub(crate) fn gateway_mac(&self, id: &MachineId) -> Option<[u8; 6]> {
         match self {
             Self::Routed(_) => routed::gateway_mac(id),
@@ -263,7 +271,7 @@ impl Network {
         }
     }
 
-    /// Removes all ports of a VM, given that of NIC 0. None of them need exist.
+    /// Removes all ports of a VM. `id` is the port of NIC 0. Ports that do not exist are ignored.
     pub(crate) async fn detach(&self, id: &MachineId) -> Result<(), NetError> {
         match self {
             Self::Routed(routed) => {

@@ -1,4 +1,5 @@
-//! Netlink requests and notifications that the crate `rtnetlink` lacks, or parses in more detail than a frequent check can afford.
+//! A minimal netlink client, for requests and notifications that the `rtnetlink` crate lacks or parses too
+//! slowly for frequent checks.
 
 use std::io::{self, Read};
 use std::os::fd::AsRawFd;
@@ -10,7 +11,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 use tokio::io::unix::AsyncFd;
 
 const HEADER_BYTES: usize = 16;
-/// No datagram of the kernel is larger.
+/// Receive buffer size. The kernel sends no larger datagram.
 pub(super) const BUFFER_BYTES: usize = 64 << 10;
 const NLMSG_ERROR: u16 = 2;
 const NLMSG_DONE: u16 = 3;
@@ -30,7 +31,7 @@ fn socket(protocol: i32) -> io::Result<Socket> {
     )
 }
 
-/// A socket that receives the notifications of these multicast groups.
+/// Opens a socket that receives the notifications of the given multicast groups.
 pub(super) fn subscribe(protocol: i32, groups: &[u32]) -> io::Result<AsyncFd<Socket>> {
     let socket = socket(protocol)?;
     socket.set_nonblocking(true)?;
@@ -88,7 +89,7 @@ pub(super) fn encode(kind: u16, payload: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// A socket for requests. The kernel handles each within the system call.
+/// A blocking socket for netlink requests. The kernel handles each request within the system call.
 pub(super) struct Client {
     socket: Socket,
     buffer: Vec<u8>,
@@ -104,7 +105,8 @@ impl Client {
         })
     }
 
-    /// Passes the body of each message of the response to `each`. `flags` must have [`ACK`] or [`DUMP`].
+    /// Sends a request and passes the body of each response message to `each`. `flags` must include [`ACK`]
+    /// or [`DUMP`].
     pub(super) fn request(
         &mut self,
         kind: u16,
@@ -138,7 +140,7 @@ impl Client {
         }
     }
 
-    /// The objects of a dump that `parse` accepts.
+    /// Requests a dump and returns the objects that `parse` accepts.
     pub(super) fn dump<T>(
         &mut self,
         kind: u16,

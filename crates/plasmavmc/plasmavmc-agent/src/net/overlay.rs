@@ -1,6 +1,7 @@
-//! How tunnels reach the other nodes: by unicast to each, also by multicast while some agents know nothing else, or through WireGuard.
+//! The transport of the VXLAN tunnels between nodes: unicast to each node, additionally multicast while some
+//! agents support nothing else, or WireGuard.
 //!
-//! When encryption is on and cannot be set up, tunnels reach nobody.
+//! Encryption fails closed: if it is enabled but cannot be set up, the tunnels have no remote endpoints.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -16,14 +17,14 @@ use super::layout::{Subnet, TUNNEL_PORT, WIREGUARD_DEVICE, mark, tunnel_device};
 use super::sysctl::write_sysctl;
 use super::{ip, table, wireguard};
 
-/// The VNI of the shared network; those of private networks are their numbers.
+/// The VNI of the shared network. A private network's VNI is its number.
 const SHARED_VNI: u32 = 1 << 16;
 /// The priority of the routing rule for replies to other nodes, ahead of those of private networks.
 const REPLY_PRIORITY: u32 = 999;
-/// The forwarding entries of this address say where broadcasts go.
+/// The all-zero MAC address, whose forwarding entries list the destinations of broadcasts.
 const FLOOD: &str = "00:00:00:00:00:00";
 
-/// What carries the tunnels.
+/// The underlay that carries the tunnels' packets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Transport {
     /// The node's cluster address.
@@ -53,7 +54,8 @@ fn tunnel_mac(node: IpAddr, network: u16) -> String {
 }
 
 impl Transport {
-    /// Multicast on the link, which is all that older agents and servers know.
+    /// Returns the transport that uses only multicast on the link, which is the only one that older agents
+    /// and servers support.
     fn multicast(link: &Link) -> Self {
         Self {
             node: link.address,
@@ -67,7 +69,8 @@ impl Transport {
         }
     }
 
-    /// A network's multicast group, which stays on the link: RFC 2365, section 6.1, and RFC 4291, section 2.7.
+    /// Returns a network's multicast group, which has link-local scope (RFC 2365, section 6.1; RFC 4291,
+    /// section 2.7).
     fn group(&self, network: u16) -> Option<IpAddr> {
         let [high, low] = network.to_be_bytes();
         (self.multicast && network > 0).then(|| match self.local {
@@ -76,7 +79,8 @@ impl Transport {
         })
     }
 
-    /// Creates a network's VXLAN device, or replaces it if it has another transport, and floods it to the other nodes.
+    /// Creates a network's VXLAN device, or replaces it if its transport has changed, and updates its flood
+    /// entries for the other nodes.
     pub(super) async fn connect(&self, network: u16) -> Result<(), NetError> {
         let Self {
             device, local, mtu, ..
@@ -97,7 +101,7 @@ impl Transport {
                 && vxlan["ttl"] != 1
         });
         if !fits {
-            // The other nodes have its MAC address in their ARP caches.
+            // Keep the device's MAC address, because the other nodes have it in their ARP caches.
             let mac = existing.as_ref().and_then(|link| link["address"].as_str());
             let mac = mac.map_or_else(|| tunnel_mac(self.node, network), str::to_owned);
             let vni = if network == 0 { SHARED_VNI } else { network.into() };
@@ -108,7 +112,7 @@ impl Transport {
             add.extend(is_bound.then(|| format!(" dev {device}")));
             ip::delete(&[&name]).await?;
             ip::batch(&(add + "\n")).await?;
-            // It is turned on again for a dual-stack network.
+            // IPv6 is enabled again later if the network is dual-stack.
             if let Err(error) = write_sysctl(&format!("net/ipv6/conf/{name}/disable_ipv6"), "1") {
                 tracing::debug!(%error, name, "IPv6 stays on");
             }
@@ -127,8 +131,8 @@ impl Transport {
             .map(drop)
     }
 
-    /// Sends what guests of the shared network send to other nodes through its tunnel too. The underlay may drop their addresses,
-    /// and does not encrypt.
+    /// Routes traffic from shared-network guests to other nodes' own addresses through the tunnel too. The
+    /// underlay may drop packets with guest addresses, and does not encrypt them.
     pub(super) async fn route_replies(&self, (first, prefix): Subnet) -> Result<(), NetError> {
         let device = tunnel_device(0);
         let table = mark(0);
@@ -140,7 +144,8 @@ impl Transport {
             script.extend(gone.map(|node| format!("route delete {node} table {table}\n")));
         }
         for node in self.nodes.iter().filter(|node| node.is_ipv4()) {
-            // Every node would answer ARP for it, as a proxy.
+            // The neighbor entry is static because every node would answer an ARP request for this address as
+            // a proxy.
             let mac = tunnel_mac(*node, 0);
             script += &format!(
                 "neighbour replace {node} lladdr {mac} dev {device}\nroute replace {node} dev {device} table {table}\n"
@@ -152,7 +157,7 @@ impl Transport {
         ip::batch(&script).await
     }
 
-    /// What [`Self::connect`] and [`Self::route_replies`] establish.
+    /// Returns the kernel state that [`Self::connect`] and [`Self::route_replies`] establish.
     pub(super) fn facts(&self, network: u16) -> Vec<Fact> {
         let device = tunnel_device(network);
         let mut facts = Vec::from_iter(
@@ -188,7 +193,8 @@ impl Transport {
         }
         if device == WIREGUARD_DEVICE {
             output = format!("udp dport {TUNNEL_PORT} oifname != \"{device}\" counter drop\n");
-            // In case the shared network has lost its route through the tunnel.
+            // Keep guest traffic from leaving unencrypted if the shared network loses its route through the
+            // tunnel.
             forward.extend(self.shared.map(|(first, prefix)| {
  format!("iifname \"hv*\" oifname != \"hv*\" oifname != \"hx0\" ip daddr {first}/{prefix} counter drop\n") }));
         }
@@ -233,7 +239,7 @@ async fn delete_reply_rule() -> Result<(), NetError> {
 pub(super) struct Endpoint {
     node: String,
     data_dir: PathBuf,
-    /// Whether the kernel can encrypt; `None` until it was checked.
+    /// Whether the kernel supports WireGuard; `None` until that has been checked.
     kernel: Option<Result<(), String>>,
     /// The node's WireGuard key, or why it has none.
     public_key: Result<String, String>,
@@ -254,7 +260,8 @@ impl Endpoint {
         }
     }
 
-    /// Finds the node's key. True if it has one now and had none before: `wg` may be installed at any time.
+    /// Tries to obtain the node's WireGuard key, and returns `true` if this call obtained it. Callers retry,
+    /// because `wg` may be installed at any time.
     pub(super) async fn find_key(&mut self) -> bool {
         if self.public_key.is_ok() {
             return false;
@@ -277,7 +284,8 @@ impl Endpoint {
         status.encrypted = self.encrypted;
     }
 
-    /// Sets up what the control plane asks for. The transport is safe to use even if that has failed.
+    /// Applies the control plane's overlay configuration. The returned transport is safe to use even if the
+    /// result is an error.
     pub(super) async fn apply(
         &mut self,
         link: &Link,
@@ -337,7 +345,7 @@ impl Endpoint {
         ]
     }
 
-    /// Writes its table again.
+    /// Applies the overlay's nftables rules again.
     pub(super) async fn restore_rules(&self) -> Result<(), NetError> {
         match &self.rules {
             Some(rules) => table::apply(rules).await,
@@ -346,7 +354,7 @@ impl Endpoint {
     }
 }
 
-/// Removes what the overlay has added to the host, besides the tunnels.
+/// Removes everything that the overlay has added to the host, except the tunnel devices.
 pub(super) async fn restore_host(node: &str) -> Result<(), NetError> {
     ip::delete(&[WIREGUARD_DEVICE]).await?;
     delete_reply_rule().await?;

@@ -1,5 +1,7 @@
-//! Networks of projects' own: each has a routing table, to which the marks of its packets lead. So two of them may have the
-//! same addresses on one machine.
+//! Routing and nftables rules for private networks.
+//!
+//! Each private network has its own routing table, which is selected by the mark on its packets. Two networks
+//! can therefore use the same addresses on one host.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +16,7 @@ use super::error::NetError;
 use super::kernel::Fact;
 use super::layout::{self, mark};
 
-/// Priorities of rules, in front of the main table's.
+/// The range of routing rule priorities. All of them precede the rule for the main table.
 const FIRST_PRIORITY: u32 = 1000;
 const PRIORITIES: u32 = 30_000;
 
@@ -23,7 +25,8 @@ fn overlap((one, prefix): layout::Subnet, (other, other_prefix): layout::Subnet)
     layout::network(one, wider) == layout::network(other, wider)
 }
 
-/// Fails if the subnet overlaps one of the host's: the host's own addresses are local for every packet, also for a guest's.
+/// Fails if the subnet overlaps one of the host's subnets. The host's own addresses are local for every
+/// packet, including a guest's, so they would shadow the network's addresses.
 pub(super) fn check_addresses(subnet: layout::Subnet) -> Result<(), NetError> {
     overlap_with_host(subnet)?.map_or(Ok(()), |overlap| {
         Err(NetError::Invalid(format!("{overlap}; use other addresses")))
@@ -39,7 +42,7 @@ pub(super) fn overlap_with_host(subnet: layout::Subnet) -> Result<Option<String>
     let ipv4 = |address: Option<SockaddrStorage>| Some(address?.as_sockaddr_in()?.ip());
     for one in all {
         let name = one.interface_name;
-        // Guests' gateways, and the ways to their neighbours.
+        // Skip the agent's own devices: guest taps, which carry gateway addresses, and tunnels.
         if layout::is_ours(&name) {
             continue;
         }
@@ -57,14 +60,15 @@ pub(super) fn overlap_with_host(subnet: layout::Subnet) -> Result<Option<String>
     Ok(None)
 }
 
-/// Priority of the rules of one node: several may be in one network namespace, and each cares for its own.
+/// Returns the priority of a node's routing rules. It is derived from the node's name, so that several nodes
+/// in one network namespace each manage only their own rules.
 fn priority(node: &str) -> u32 {
     let digest = Sha256::digest(node);
     let start: [u8; 4] = digest.first_chunk().copied().unwrap_or_default();
     FIRST_PRIORITY + u32::from_be_bytes(start) % PRIORITIES
 }
 
-/// The rules that lead from marks to tables.
+/// The routing rules that map each private network's packet mark to its routing table.
 #[derive(Debug)]
 pub(super) struct Rules {
     netlink: Handle,
@@ -96,7 +100,8 @@ impl Rules {
         }
     }
 
-    /// Makes the rules those of these networks. Others stay when `keep` says that somebody may still need them.
+    /// Ensures that each of `networks` has a rule. Deletes this node's other rules, unless `keep` is set
+    /// because guests that the agent has not adopted yet may still need them.
     pub(super) async fn set(&self, networks: &BTreeSet<u16>, keep: bool) -> Result<(), NetError> {
         let rules = self.netlink.rule().get(self.family.clone()).execute();
         let rules: Vec<RuleMessage> = rules.try_collect().await.map_err(|e| failed(&e))?;
@@ -131,9 +136,13 @@ impl Rules {
     }
 }
 
-/// What a guest's chains say beside because it is in such a network: what it sends finds the network's table, and
-/// conversations with the same addresses in other networks are not taken for one. Answers from the outside know nothing
-/// of that: they find the conversation by the address that it was given on the way out, and the table by its mark.
+/// Returns the rules that mark a guest's packets for its private network's routing table, and put its
+/// connections into the network's conntrack zone, so that equal addresses in other networks are tracked
+/// separately.
+///
+/// For destinations outside `near`, only the original direction gets the zone, because replies from external
+/// hosts carry no zone. They match the connection by its NAT address, and get their routing table from the
+/// connection's mark.
 pub(super) fn speaks(network: u16, ip: &str, near: &[String]) -> String {
     let mut text = format!("meta mark set {}\n", mark(network));
     let mut far = String::new();
@@ -144,7 +153,8 @@ pub(super) fn speaks(network: u16, ip: &str, near: &[String]) -> String {
     format!("{text}{far}ct original zone set {network}\n")
 }
 
-/// It speaks with nobody in other networks, and to the outside about nothing of its own.
+/// Returns the rules that drop a guest's packets to guests of other networks, and keep packets for its own
+/// subnet from leaving through any device but a tap or the network's tunnel.
 pub(super) fn sends(tap: &str, network: u16, ip: &str, subnet: &str) -> String {
     let tunnel = layout::tunnel_device(network);
     format!(
@@ -153,7 +163,8 @@ pub(super) fn sends(tap: &str, network: u16, ip: &str, subnet: &str) -> String {
     )
 }
 
-/// What comes back from the outside to conversations of networks finds the way to them.
+/// The rule that copies the connection's mark to replies from external hosts, so that they use the private
+/// network's routing table.
 pub(super) const RETURNS: &str =
     "iifname != \"hv*\" ct direction reply ct mark and 0xffff0000 == 0x48480000 meta mark set ct mark";
 

@@ -15,15 +15,15 @@ use super::shaping::Rates;
 pub(crate) struct PortOptions {
     /// The NIC's number. Only NIC 0 gets a default route.
     pub(crate) index: u8,
-    /// Tells apart NICs that had the same index.
+    /// Distinguishes NICs that have had the same index at different times.
     pub(crate) serial: u64,
-    /// Further source addresses: virtual IPs (/32) and routed ranges.
+    /// Additional allowed source addresses: virtual IPs (/32) and routed ranges.
     pub(crate) allowed: Vec<Ipv4Net>,
-    /// Further source MAC addresses.
+    /// Additional allowed source MAC addresses.
     pub(crate) allowed_macs: Vec<[u8; 6]>,
-    /// Ranges that belong to its private network just as the subnet does.
+    /// Address ranges that belong to the NIC's private network in addition to its subnet.
     pub(crate) secondary_ranges: Vec<Ipv4Net>,
-    /// Its own MTU, or else that of its network.
+    /// The NIC's MTU, or its network's MTU if the NIC sets none.
     pub(crate) mtu: Option<u16>,
     /// Limit of the traffic to the guest; 0 for none.
     pub(crate) ingress_bits_per_second: u64,
@@ -32,7 +32,7 @@ pub(crate) struct PortOptions {
     pub(crate) bridged: BridgedOptions,
 }
 
-/// What each port of a VM knows about all its NICs.
+/// A summary of one NIC. Each port of a VM has the summaries of all the VM's NICs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct NicSummary {
     pub(crate) index: u32,
@@ -41,12 +41,12 @@ pub(crate) struct NicSummary {
     pub(crate) network: u16,
     pub(crate) address: Ipv4Net,
     pub(crate) has_ipv6: bool,
-    /// Of a bridged NIC; no DHCP server tells the guest of them.
+    /// The static addresses of a bridged NIC, which the guest does not get from DHCP.
     pub(crate) static_addresses: Vec<std::net::IpAddr>,
 }
 
 impl NicSummary {
-    /// `None` for a NIC that is invalid, which its own port reports.
+    /// Returns `None` if the NIC is invalid. The NIC's own port reports that error.
     pub(super) fn of(nic: &Nic) -> Option<Self> {
         Some(Self {
             index: nic.index,
@@ -73,7 +73,7 @@ impl PortOptions {
         }
     }
 
-    /// Whether the node routes anything for it besides its own address and subnet.
+    /// Whether the port needs routes besides those for its own address and subnet.
     pub(super) const fn has_routes(&self) -> bool {
         !(self.allowed.is_empty() && self.secondary_ranges.is_empty())
     }

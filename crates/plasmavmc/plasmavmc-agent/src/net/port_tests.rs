@@ -1,4 +1,5 @@
-//! Allowed addresses and rate limits, with network namespaces for guests: their real network stacks are wired to the taps.
+//! Tests of allowed addresses and rate limits. Each guest is a network namespace whose real network stack is
+//! connected to the guest's tap.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -22,7 +23,7 @@ use super::routed::{Routed, tap_name};
 
 const VIRTUAL_MAC: [u8; 6] = [0, 0, 0x5e, 0, 1, 7];
 
-/// A process that is killed when the test ends.
+/// A child process that is killed on drop.
 struct Running(Child);
 
 impl Drop for Running {
@@ -32,11 +33,11 @@ impl Drop for Running {
     }
 }
 
-/// A network namespace with one interface.
+/// A simulated guest: a network namespace with one interface.
 struct Stack {
     guest: Guest,
     holder: Running,
-    /// Frames of more than 1000 bytes that it has received.
+    /// Number of received frames that are larger than 1000 bytes.
     large_frames: Arc<AtomicUsize>,
 }
 
@@ -66,7 +67,7 @@ fn pump(mut from: File, mut to: File, large_frames: Arc<AtomicUsize>) {
 }
 
 impl Stack {
-    /// NIC 1 of a VM, in a private network with a pod range.
+    /// Creates a guest that is NIC 1 of a VM, in a private network with a secondary range for pods.
     async fn start(routed: &Routed, last: u8, allowed: &[&str]) -> Self {
         let mut guest = guest(&format!("vm{last}"));
         guest.id = port_id(&guest.id, 1);
@@ -135,10 +136,10 @@ impl Stack {
         self.run(&format!("ping -nq -c 1 -W 0.3 {words}"))
     }
 
-    /// How many large packets reach `to` when they are sent for a second, or until 60 are answered.
+    /// Sends large pings to `to` for one second or until 60 are answered, and returns how many arrived.
     fn burst_to(&self, to: &Self) -> usize {
         let before = to.large_frames.load(Ordering::Relaxed);
-        // Its exit code says whether the replies came.
+        // The exit code only says whether the replies arrived, so it is ignored.
         self.run(&format!(
             "ping -nq -c 60 -i 0.002 -s 1400 -w 1 {}",
             to.guest.address
@@ -146,7 +147,7 @@ impl Stack {
         to.large_frames.load(Ordering::Relaxed) - before
     }
 
-    /// VRRP with a virtual MAC address, by unicast.
+    /// Starts keepalived with unicast VRRP and a virtual MAC address.
     fn keepalived(&self, directory: &Path, peer: &Self, priority: u8) -> Running {
         let own = self.guest.address;
         let peer = peer.guest.address;
@@ -215,7 +216,7 @@ async fn ranges_and_rate_limits_inside() {
     assert!(!peer.pings("10.244.2.7") && !node.pings("-I 10.244.2.7 10.0.0.6"));
     assert_eq!(routed.count_now().await[&tap_name(&node.guest.id)]["source"], 1);
 
-    // At the lowest rate, 13 such packets pass at once and 6 more in a second.
+    // At the lowest rate, the bucket passes a burst of 13 such packets, and 6 more per second.
     for (to_guest, from_guest) in [(64_000, 0), (0, 64_000), (0, 0)] {
         node.guest.options.ingress_bits_per_second = to_guest;
         node.guest.options.egress_bits_per_second = from_guest;
@@ -237,7 +238,7 @@ async fn ranges_and_rate_limits_inside() {
         .await;
     }
 
-    // An agent that comes back removes what its predecessor has set up.
+    // A restarted agent removes the routes and limits that its predecessor set up.
     node.guest.options.egress_bits_per_second = 1_000_000;
     routed.attach_port(&node.guest, &[]).await.unwrap();
     until("the range is routed", || routes().contains("10.244.1.0/24")).await;

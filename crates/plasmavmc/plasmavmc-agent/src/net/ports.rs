@@ -1,5 +1,5 @@
-//! All ports of a VM: one for each NIC. Each is attached on its own, and gets its rate limits and the routes to its allowed
-//! addresses on top of that.
+//! Manages all ports of a VM, one per NIC. Each port is attached separately, and then gets its rate limits
+//! and the routes to its allowed addresses.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -45,15 +45,15 @@ impl Port {
 #[derive(Debug)]
 struct Applied {
     guest: Guest,
-    /// Stops the task that routes its allowed addresses.
+    /// Dropping this guard stops the task that routes the port's allowed addresses.
     _routes: DropGuard,
 }
 
-/// What this process has set up above the ports' attachments.
+/// The port options that this process has applied, and the traffic counters of removed NICs.
 #[derive(Debug, Default)]
 pub(super) struct PortState {
     applied: Mutex<BTreeMap<MachineId, Applied>>,
-    /// By the port of NIC 0: the bytes that its VM's removed NICs had received and sent.
+    /// The bytes received and sent by a VM's removed NICs, keyed by the port of the VM's NIC 0.
     removed_traffic: Mutex<BTreeMap<MachineId, (u64, u64)>>,
 }
 
@@ -73,7 +73,7 @@ fn secondary_ports(routed: &Routed, primary: &MachineId) -> Vec<MachineId> {
 }
 
 impl Routed {
-    /// Attaches a port and applies its options. Done again, it changes what has changed.
+    /// Attaches a port and applies its options. A repeated call applies only the differences.
     pub(super) async fn attach_port(&self, guest: &Guest, groups: &[String]) -> Result<Attachment, NetError> {
         let tap = tap_name(&guest.id);
         let existed = has_tap(&guest.id);
@@ -89,7 +89,7 @@ impl Routed {
             other => other.map(|applied| applied.guest.options),
         };
         let reconciler = self.exclude_reconciler().await;
-        // A tap that this process has not set up may have anything.
+        // A tap that this process did not set up may have limits and routes from an earlier agent.
         if before
             .as_ref()
             .map_or(existed, |before| before.rates() != options.rates())
@@ -123,7 +123,7 @@ impl Routed {
         lock(&self.ports.applied).remove(port);
         self.detach(port).await?;
         if has_tap(port) {
-            // It belongs to another agent of this host.
+            // The tap still exists, so it belongs to another agent on this host.
             return Ok(());
         }
         self.delete_tap(&shaping::device(&tap_name(port))).await
@@ -169,7 +169,8 @@ impl Routed {
         all
     }
 
-    /// Whether a port is set up as `guest`, apart from what matters only when a guest starts or arrives.
+    /// Whether the port's applied settings equal `guest`, ignoring those that matter only when a guest starts
+    /// or migrates here.
     fn is_current(&self, guest: &Guest) -> bool {
         lock(&self.ports.applied).get(&guest.id).is_some_and(|applied| {
             let same_start = Guest {
@@ -184,7 +185,7 @@ impl Routed {
 }
 
 impl Network {
-    /// Attaches the ports of a VM, NIC 0 first. `running` says that its guest runs already.
+    /// Attaches the ports of a VM, NIC 0 first. `running` is true if the guest is already running.
     pub(crate) async fn attach_all(
         &self,
         ports: &[Port],
@@ -205,7 +206,8 @@ impl Network {
         Ok((attachment, secondary))
     }
 
-    /// Makes a running guest's ports these, and returns its secondary NICs. Its NoCloud drive is rewritten at its next start.
+    /// Updates a running guest's ports to match `ports`, and returns its secondary NICs. Its NoCloud drive is
+    /// not rewritten until its next start.
     pub(crate) async fn update_all(
         &self,
         primary: &MachineId,

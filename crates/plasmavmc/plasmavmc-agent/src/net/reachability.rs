@@ -1,7 +1,8 @@
-//! Probes the path of guests' traffic to the other nodes.
+//! Probes the path that guest traffic takes to the other nodes.
 //!
-//! Every node with guests in a network has its gateway's address. So an ARP request for it, sent like a guest's packet, is answered by
-//! each such node whose link, tunnel, firewall and routing rule work. No guest takes part. The monitor compares the nodes' results.
+//! Every node with guests in a network has that network's gateway address. An ARP request for the gateway,
+//! sent the same way as a guest's packet, is therefore answered by each such node whose link, tunnel,
+//! firewall and routing rule work. No guest is involved. The monitor compares the results of all nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -17,12 +18,13 @@ use socket2::{Domain, Protocol, Socket, Type};
 use super::allowed;
 use super::sysctl::read_sysctl;
 
-/// How long each round waits for replies. A round that has heard all nodes is the last.
+/// How long each round waits for replies. Probing ends early once all nodes have replied.
 const ROUNDS_MS: [u64; 4] = [10, 40, 100, 250];
 const MAX_NETWORKS: usize = 256;
-/// Most frames that are read at once.
+/// Maximum number of frames that are read per round.
 const MAX_FRAMES: usize = 4096;
 
+/// A network to probe.
 pub(super) struct Target {
     pub(super) name: String,
     pub(super) device: String,
@@ -36,13 +38,13 @@ pub(crate) struct NetworkProbe {
     name: String,
     /// The MAC address with which this node replies.
     pub(super) mac: String,
-    /// Those of the nodes that have replied.
+    /// The MAC addresses of the nodes that replied.
     pub(super) heard: BTreeSet<String>,
-    /// The same of the previous probe, if the node was in the network then.
+    /// The nodes that replied to the previous probe, if this node was in the network then.
     pub(super) heard_before: Option<BTreeSet<String>>,
 }
 
-/// Whether the host's settings let it answer for an address of another interface.
+/// Whether the host's ARP settings let `device` reply for an address of another interface.
 fn replies_on(device: &str) -> bool {
     let paths = ["all", device]
         .map(|device| ["arp_ignore", "arp_filter"].map(|name| format!("net/ipv4/conf/{device}/{name}")));
@@ -60,6 +62,7 @@ fn collect(socket: &Socket, probes: &mut [(LinkAddr, Ipv4Addr, NetworkProbe)]) {
             return;
         };
         for (link, gateway, probe) in probes.iter_mut() {
+            // An ARP reply (opcode 2) on this probe's device, with the gateway as its sender.
             if link.ifindex() == from.ifindex()
                 && frame[20..22] == [0, 2]
                 && frame[28..32] == gateway.octets()
@@ -70,7 +73,8 @@ fn collect(socket: &Socket, probes: &mut [(LinkAddr, Ipv4Addr, NetworkProbe)]) {
     }
 }
 
-/// `own` is the node's cluster address, and `peers` the number of other nodes.
+/// Probes each network in `targets`. `own` is the node's cluster address, and `peers` is the number of other
+/// nodes.
 pub(super) async fn probe(
     own: IpAddr,
     targets: BTreeMap<u16, Target>,
@@ -105,7 +109,7 @@ pub(super) async fn probe(
         Some(Protocol::from(i32::from(0x0806_u16.to_be()))),
     )?;
     socket.set_nonblocking(true)?;
-    // Without the privilege for this, only very large clusters lose replies.
+    // Enlarging the buffer needs a privilege. Without it, only very large clusters lose replies.
     let _ = nix::sys::socket::setsockopt(
         &socket,
         nix::sys::socket::sockopt::RcvBufForce,
@@ -118,7 +122,8 @@ pub(super) async fn probe(
         }
         for (link, gateway, _) in open {
             let request = allowed::probe(link.addr().unwrap_or_default(), own, *gateway);
-            // A device that is down reaches nobody, which is the result.
+            // A send error needs no handling: a device that is down gets no replies, which is the correct
+            // result.
             let _ = sendto(socket.as_raw_fd(), &request, link, MsgFlags::empty());
         }
         tokio::time::sleep(Duration::from_millis(wait_ms)).await;

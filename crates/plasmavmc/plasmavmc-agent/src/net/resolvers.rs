@@ -65,7 +65,7 @@ fn hub_of(resolver: SocketAddr, hubs: &[String]) -> Option<SocketAddr> {
 }
 
 impl Resolvers {
-    /// Connects to nothing until the first query.
+    /// Creates the resolver list. Connections are opened lazily, on the first query.
     pub(crate) fn new(
         addresses: &[SocketAddr],
         hubs: &[String],
@@ -83,7 +83,8 @@ impl Resolvers {
             .iter()
             .map(server)
             .collect::<Result<Vec<_>, NetError>>()?;
-        // On a compute-only node, a loopback hub forwards to any live control-plane node, also one that is not listed.
+        // On a compute-only node, a loopback hub forwards to any live control-plane node, including one that
+        // is not listed here.
         let forwarder = hubs
             .iter()
             .find(|hub| hub.parse::<SocketAddr>().is_ok_and(|hub| hub.ip().is_loopback()));
@@ -175,7 +176,8 @@ pub(super) mod tests {
         }
     }
 
-    /// Two resolvers behind hubs, of which the first is down and the second is an [`Echo`].
+    /// Returns two resolvers that are reached through hubs. The first hub is down and the second is an
+    /// [`Echo`].
     pub(in crate::net) async fn behind_hubs() -> Resolvers {
         let bind = async || TcpListener::bind("127.0.0.1:0").await.unwrap();
         let closed = bind().await;

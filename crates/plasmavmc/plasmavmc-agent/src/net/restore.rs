@@ -28,7 +28,7 @@ pub(crate) async fn restore_host(data_dir: &Path) -> Result<(), NetError> {
         if changes.route.is_some() {
             overlay::restore_host(&changes.node).await?;
         }
-        // Last, because the changes above may be on an uplink's bridge.
+        // Bridges are restored after the changes above, which may apply to an uplink's bridge.
         bridged::restore_host(&changes.node, data_dir).await?;
         let name = format!("{}.{}", table::name_of(&changes.node), gate::TABLE_SUFFIX);
         for (family, _) in table::list().await?.iter().filter(|(_, table)| *table == name) {
@@ -48,7 +48,8 @@ pub(crate) async fn restore_host(data_dir: &Path) -> Result<(), NetError> {
 async fn undo(netlink: &Handle, changes: &Changes) -> Result<(), NetError> {
     super::edge::restore_host(netlink, &changes.node).await?;
     super::ipv6::restore(netlink, changes).await?;
-    // Forwarding goes off before the rule that limits it goes away.
+    // Disable forwarding before removing the rule that restricts it, so that the host never forwards
+    // unrestricted.
     let forwarding = changes.forwarding.iter().filter(|_| !host::is_router());
     let forwarding = forwarding.map(|name| (host::forwarding_setting(name), "0".to_owned()));
     for (setting, original) in forwarding.chain(changes.settings.clone()) {
@@ -76,7 +77,7 @@ async fn undo(netlink: &Handle, changes: &Changes) -> Result<(), NetError> {
                 .destination_prefix(route.network, route.prefix)
                 .output_interface(index)
                 .scope(RouteScope::Link);
-            // The kernel removes it when the interface goes down.
+            // The route may be gone already: the kernel removes it when the interface goes down.
             if let Err(error) = netlink.route().del(route.build()).execute().await {
                 tracing::debug!(%error, "the route to other machines' guests is already gone");
             }

@@ -1,7 +1,8 @@
-//! Routed mode: one tap per guest, a /32 route to it, and its services bound to that tap.
+//! Routed mode: each guest has a tap device, a /32 route to it, and DHCP, DNS and metadata services that are
+//! bound to that tap.
 //!
-//! Nothing here is shared between taps, so several agents may work in one network namespace: devices
-//! are named after VM ids, sockets are bound to their device, and each node has its own nftables table.
+//! Taps share no resources, so several agents can run in one network namespace: devices are named after VM
+//! ids, sockets are bound to their device, and each node has its own nftables table.
 
 mod findings;
 mod host_networks;
@@ -46,18 +47,19 @@ use super::tunnel::{self, Tunnels};
 use super::{announce, dhcp, dns, identity, lan, layout, metadata, own, seed};
 use host_networks::HostState;
 
-/// Waiting connections of a guest's own services.
+/// Listen backlog of a guest's DNS and metadata services.
 const BACKLOG: i32 = 16;
-/// Longest wait for a device to vanish after its deletion.
+/// How long to wait for a deleted device to disappear.
 const VANISH_LIMIT: Duration = Duration::from_secs(5);
-/// How often the counters of dropped packets are read, and the host is checked without an event.
+/// Interval at which the drop counters are read, and at which the host is checked even without an event.
 const LOOK: Duration = Duration::from_secs(5);
 
+/// A routed port with its rules and running services. Dropping it stops the services.
 #[derive(Debug)]
 struct Attached {
     guest: Guest,
     rules: GuestRules,
-    /// Ids of its security groups; none: nobody has said what may pass, so everything may.
+    /// The ids of the port's security groups. If empty, all traffic is allowed.
     groups: Vec<String>,
     stop: CancellationToken,
     mtu: u16,
@@ -71,13 +73,13 @@ impl Drop for Attached {
     }
 }
 
-/// The guests, and what the node's tables say of them.
+/// The attached ports, and the kernel and nftables state that is derived from them.
 #[derive(Debug)]
 struct State {
     attached: BTreeMap<MachineId, Attached>,
-    /// Of projects' own networks.
+    /// The routing rules of private networks.
     routing: own::Rules,
-    /// To those networks' guests on other machines, if there are any.
+    /// The tunnels to guests on other hosts. `None` until the node has joined a cluster LAN.
     tunnels: Option<Tunnels>,
     groups: Groups,
     table: Table,
@@ -90,19 +92,21 @@ struct State {
     gate: Gate,
     events: Arc<Events>,
     repairs: reconcile::Repairs,
-    /// The replies to the last probe of each network.
+    /// The nodes that replied to the last probe of each network.
     heard: BTreeMap<u16, BTreeSet<String>>,
-    /// The tables could not be made what they should be.
+    /// The last update of the tables failed or was interrupted, and must be retried.
     behind: bool,
-    /// The tables are left alone for now.
+    /// Suspends updates of the tables.
     #[cfg(test)]
     paused: bool,
-    /// Only events start a repair.
+    /// Disables periodic checks, so that only events start a repair.
     #[cfg(test)]
     is_period_off: bool,
 }
 
 impl State {
+    /// Brings the nftables tables, routing rules and tunnels in line with the attached ports and their
+    /// security groups.
     async fn settle(&mut self) -> Result<(), NetError> {
         #[cfg(test)]
         if self.paused {
@@ -137,7 +141,7 @@ impl State {
                 wanted.insert(Part::Tunnel(device), text);
             }
         }
-        // Should this be cut off in the middle, the next look goes on.
+        // Set the flag first, so that the next check resumes the update if this future is cancelled.
         self.behind = true;
         let bridged = self.bridged.settle(&self.groups).await;
         self.report_leases();
@@ -153,6 +157,8 @@ impl State {
         own: &BTreeMap<u16, layout::Subnet>,
     ) -> Result<(), NetError> {
         let written = self.table.set(wanted).await;
+        // Guests that an earlier agent attached and this one has not adopted yet may still need their routing
+        // rules and tunnels.
         let strangers = !self.table.strangers().is_empty();
         let networks = own.keys().copied().collect();
         written.and(self.routing.set(&networks, strangers).await)?;
@@ -176,7 +182,8 @@ impl State {
         self.settle().await
     }
 
-    /// Reads the counters. A missing one shows that the tables were changed.
+    /// Reads the drop counters. A missing counter means that another program changed the tables, and triggers
+    /// a repair.
     async fn count(&mut self, recent: Option<Drops>) -> Result<Drops, NetError> {
         let counted = [self.table.drops(recent).await?, self.bridged.drops().await?];
         if counted.contains(&None) {
@@ -187,7 +194,7 @@ impl State {
     }
 }
 
-/// The node's taps.
+/// The routed-mode network of this node.
 #[derive(Debug)]
 pub(crate) struct Routed {
     pub(super) hub: Option<crate::hub_client::CurrentHub>,
@@ -201,7 +208,7 @@ pub(crate) struct Routed {
     /// Directory of the guests' seed drives.
     pub(super) seeds: std::path::PathBuf,
     tasks: Tasks,
-    /// Held across the work on a tap: the tables are made from all of them.
+    /// Held for the whole of any operation on a tap, because the tables are generated from all taps.
     state: Arc<Mutex<State>>,
     drops: Arc<StdMutex<Drops>>,
 }
@@ -229,7 +236,8 @@ fn missing(tap: &str) -> NetError {
     }
 }
 
-/// A device of this network namespace. (`/sys/class/net` shows those of whoever mounted it.)
+/// Looks up a device in this network namespace. `/sys/class/net` is unsuitable, because it shows the
+/// namespace of the process that mounted it.
 fn link(name: &str) -> nix::Result<Option<InterfaceAddress>> {
     let is_link = |entry: &InterfaceAddress| {
         entry
@@ -244,7 +252,8 @@ pub(super) fn gateway_mac(id: &MachineId) -> Option<[u8; 6]> {
     link(&tap_name(id)).ok()??.address?.as_link_addr()?.addr()
 }
 
-/// Bytes that a guest has received and sent: what its tap has sent and received (`proc_pid_net(5)`).
+/// Returns the bytes that a guest has received and sent, which are those that its tap has sent and received
+/// (`proc_pid_net(5)`).
 pub(super) fn traffic(id: &MachineId) -> (u64, u64) {
     let table = std::fs::read_to_string("/proc/thread-self/net/dev").unwrap_or_default();
     let label = format!("{}:", tap_name(id));
@@ -255,7 +264,7 @@ pub(super) fn traffic(id: &MachineId) -> (u64, u64) {
     (count(8).unwrap_or(0), count(0).unwrap_or(0))
 }
 
-/// Whether a process has a tap open: then there is a guest at its other end.
+/// Whether a process has the tap open, which means that a guest is using it.
 fn is_in_use(tap: &str) -> Result<bool, NetError> {
     if nix::net::if_::if_nametoindex(tap).is_err() {
         return Ok(false);
@@ -268,7 +277,8 @@ fn is_in_use(tap: &str) -> Result<bool, NetError> {
 }
 
 impl Routed {
-    /// Opens netlink and tries, with a tap of its own, all that is needed later.
+    /// Opens the routed network. Fails unless every operation that guests need later works on a temporary
+    /// tap.
     pub(super) async fn open(
         node: &str,
         data_dir: &Path,
@@ -354,6 +364,7 @@ impl Routed {
         shared.or(state.host.guests())
     }
 
+    /// Starts the task that reads the drop counters every `LOOK`.
     fn keep_looking(&self) {
         let state = self.state.clone();
         let drops = self.drops.clone();
@@ -366,14 +377,15 @@ impl Routed {
                         () = stopping.stopping() => return Ok(()),
                     }
                     #[cfg(test)] if state.lock().await.is_period_off { continue; }
-// With many ports this takes seconds, for which no change of rules may wait.
+// With many ports, listing the counters takes seconds. The lock is not held meanwhile, so that rule changes
+// do not wait.
                     let name = Some(&state.lock().await.table)
                         .filter(|table| table.is_used())
                         .map(|table| table.name().to_owned());
                     let recent = match name {
                         Some(name) => match table::counters(&name).await {
                             Ok(recent) => Some(recent),
-                            // nft starts over whenever rules change meanwhile, and may time out.
+                            // nft restarts its listing whenever the rules change, so it may time out.
                             Err(error) => {
                                 tracing::warn!(error = %chain(&error), "cannot read the guests' counters; retrying");
                                 continue;
@@ -391,19 +403,21 @@ impl Routed {
             });
     }
 
-    /// Packets of or to a guest that were dropped, by reason, as they were counted last.
+    /// Returns the number of dropped packets to or from a guest, by reason, as of the last poll.
     pub(super) fn drops(&self, id: &MachineId) -> BTreeMap<&'static str, u64> {
         let drops = self.drops.lock().unwrap_or_else(PoisonError::into_inner);
         drops.get(&tap_name(id)).cloned().unwrap_or_default()
     }
 
-    /// Takes over what the control plane says of security groups.
+    /// Applies a security group update from the control plane. The tables are updated even if storing the
+    /// groups fails.
     pub(super) async fn firewall(&self, told: Firewall) -> Result<(), NetError> {
         let mut state = self.state.lock().await;
         let kept = state.groups.take(told);
         state.settle().await.and(kept)
     }
 
+    /// Checks on a temporary tap that this process can serve DHCP, enable forwarding and load nftables rules.
     async fn try_all(&self, node: &str) -> Result<(), NetError> {
         let digest = hex::encode(Sha256::digest(node));
         let trial = format!("hvt{}", digest.get(..11).unwrap_or(&digest));
@@ -442,7 +456,7 @@ impl Routed {
         tried
     }
 
-    /// Makes the tap, its routes, its services and its rules. Done again it changes what has changed.
+    /// Creates the guest's tap, routes, services and rules. A repeated call applies only the differences.
     pub(super) async fn attach(&self, guest: &Guest, groups: &[String]) -> Result<Attachment, NetError> {
         if guest.bridged {
             return self.attach_bridged(guest, groups).await;
@@ -479,7 +493,8 @@ impl Routed {
             let mut now = self.serve(&tap, guest, mtu)?;
             now.groups = groups.to_vec();
             state.attached.insert(guest.id.clone(), now);
-            // Before the guest is started; one that runs already has the rules of before until now.
+            // The rules are in place before the guest starts. A guest that is already running keeps its old
+            // rules until this point.
             state.settle().await?;
             state.gate.attach(&tap, None).await
         };
@@ -491,12 +506,13 @@ impl Routed {
         Ok(attachment)
     }
 
-    /// Puts a guest that is attached into other security groups.
+    /// Sets the security groups of an attached guest.
     pub(super) async fn regroup(&self, id: &MachineId, groups: &[String]) -> Result<(), NetError> {
         self.state.lock().await.regroup(id, groups).await
     }
 
-    /// Sends what is for the guest's address to its tap, whichever it went to before, and tells the other machines.
+    /// Routes the guest's address to its tap, replacing any earlier route, and announces the move to the
+    /// other hosts.
     pub(super) async fn route(&self, guest: &Guest) -> Result<(), NetError> {
         let tap = tap_name(&guest.id);
         if guest.bridged {
@@ -516,7 +532,8 @@ impl Routed {
         if let Some(tunnels) = &state.tunnels {
             state.ipv6.announce(&tap, tunnels);
             let device = tunnels.device(guest.network);
-            // Who does not hear it sends to the machine where the guest was, which sends it on.
+            // A host that misses the announcement sends to the guest's previous host, which forwards the
+            // packets.
             if let Err(error) = announce::announce(&device, guest.address) {
                 tracing::warn!(%error, device, address = %guest.address, "cannot announce the guest's new location");
             }
@@ -524,13 +541,14 @@ impl Routed {
         Ok(())
     }
 
-    /// Removes all of it and looks that the device is gone.
+    /// Removes the guest's tap, services and rules, and waits until the device is gone.
     pub(super) async fn detach(&self, id: &MachineId) -> Result<(), NetError> {
         let tap = tap_name(id);
         self.edge.deactivate(&tap).await;
         let mut state = self.state.lock().await;
         if !state.attached.contains_key(id) && !state.bridged.has(&tap) && is_in_use(&tap)? {
-            // Guests end before their taps: it is one of another agent of this machine.
+            // A guest stops before its tap is detached, so a tap that is still in use belongs to another
+            // agent on this host.
             return Ok(());
         }
         self.delete_tap(&tap).await?;
@@ -538,7 +556,7 @@ impl Routed {
         state.table.forget(&tap);
         state.ipv6.forget(&tap);
         state.attached.remove(id);
-        // It may have been the port that could not be repaired.
+        // Wake the reconciler, because this may have been the port whose repair kept failing.
         state.events.wake();
         state.settle().await
     }
@@ -556,7 +574,7 @@ impl Routed {
         self.state.lock().await.is_period_off = true;
     }
 
-    /// Nothing is repaired until the result is dropped.
+    /// Returns a guard that blocks the reconciler until it is dropped.
     pub(super) async fn exclude_reconciler(&self) -> impl Send + use<'_> {
         self.state.lock().await
     }
@@ -572,7 +590,7 @@ impl Routed {
         self.write_anew().await;
     }
 
-    /// Writes all rules again, whatever a test has done to them.
+    /// Rewrites all rules, undoing any change that a test has made to them.
     #[cfg(test)]
     pub(super) async fn write_anew(&self) {
         let mut state = self.state.lock().await;
@@ -582,7 +600,7 @@ impl Routed {
     }
 
     async fn index(&self, tap: &str) -> Result<Option<u32>, NetError> {
-        // Asking netlink for a name that is not there is an error like any other; this is not.
+        // Check for the device first, because netlink reports an unknown name like any other error.
         if nix::net::if_::if_nametoindex(tap).is_err() {
             return Ok(None);
         }
@@ -631,7 +649,7 @@ impl Routed {
             })
     }
 
-    /// Opens the guest's own services; they end when the value is dropped.
+    /// Starts the guest's DHCP, DNS and metadata services. They stop when the returned value is dropped.
     fn serve(&self, tap: &str, guest: &Guest, mtu: u16) -> Result<Attached, NetError> {
         let io = |action| move |source| NetError::Io { action, source };
         let dhcp_socket = dhcp::socket(tap).map_err(io("serve DHCP"))?;

@@ -1,10 +1,23 @@
-//! What the node's nftables say of one guest: it may only speak as itself, of this machine it reaches its DHCP, DNS and
-//! metadata services and nothing else, and with anybody else it speaks as its security groups allow.
+//! The nftables rules of one guest port. The guest may send only from its own addresses. On this host it can
+//! reach only its DHCP, DNS and metadata services. All other traffic is subject to its security groups.
 //!
-//! A conversation is judged by its beginning: packets that answer pass (`ct direction reply`), those of the side that
-//! began are judged each time. So a rule that is taken back ends what it had allowed, and nothing else.
+//! Replies always pass (`ct direction reply`), while every packet from the side that opened a connection is
+//! checked against the current rules. Removing a rule therefore ends exactly the connections that it had
+//! allowed.
 //!
-//! An ordinary port's chains have no anonymous sets (`{ a, b }`): the time to load them grows with the square of their number.
+//! An ordinary port's chains have no anonymous sets (`{ a, b }`), because the time to load them grows with
+//! the square of their number.
+//!
+//! The chain names are visible in the kernel's ruleset. Each port has these chains:
+//!
+//! - `speaks`: anti-spoofing for packets from the guest
+//! - `marks`: sets the connection mark of a private network
+//! - `answers`: sets the conntrack zone of the host's packets to the guest
+//! - `asks`: redirects DNS and metadata requests to the agent's ports
+//! - `leaves`: masquerades traffic that leaves the guest's network
+//! - `calls`: filters traffic from the guest to the host
+//! - `sends`: egress filter
+//! - `receives`: ingress filter
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
@@ -15,7 +28,7 @@ use plasmavmc_core::Direction;
 use super::ipv6::rules::{CALLS, RECEIVES, Rules6};
 use super::{layout, own};
 
-/// Why packets are dropped; each has a counter per guest.
+/// The reasons for dropping a packet. Each guest has one counter per reason.
 pub(super) const REASONS: [&str; 11] = [
     "mac",
     "arp",
@@ -30,15 +43,15 @@ pub(super) const REASONS: [&str; 11] = [
     "ingress",
 ];
 
-/// The places where packets of guests pass: each has a base chain `at_PLACE`, which sends a packet to its guest's own
-/// chain by the map `PLACE`.
+/// A netfilter hook that guest packets pass. Each has a base chain `at_NAME`, which dispatches a packet to
+/// its guest's chain through a verdict map.
 pub(super) struct Place {
     pub(super) name: &'static str,
-    /// Type, hook and priority.
+    /// The base chain's type, hook and priority.
     pub(super) hook: &'static str,
-    /// By which device the guest is known.
+    /// The expression that yields the guest's tap, used as the key of the map.
     pub(super) device: &'static str,
-    /// The map; other places may have the same.
+    /// The name of the verdict map. Several hook points may share one.
     pub(super) map: &'static str,
 }
 
@@ -51,7 +64,8 @@ const fn place(name: &'static str, hook: &'static str, device: &'static str, map
     }
 }
 
-/// Sending and receiving are two base chains: what is accepted in one is still judged by the other.
+/// Egress and ingress use separate base chains, so a packet that the sender's chain accepts is still checked
+/// by the receiver's.
 pub(super) const PLACES: [Place; 10] = [
     place(
         "speaks",
@@ -82,7 +96,8 @@ pub(super) const PLACES: [Place; 10] = [
         "receives",
     ),
     place("hears", "filter hook output priority 0", "oifname", "receives"),
-    // The node's connections to a forwarded port of its own address. The output hook sees them on their way to loopback.
+    // Filters the node's own connections to a forwarded port on its own address. The output hook misses them,
+    // because at that point they are still routed to loopback.
     place(
         "redirected",
         "filter hook postrouting priority 0",
@@ -91,24 +106,24 @@ pub(super) const PLACES: [Place; 10] = [
     ),
 ];
 
-/// One port of a guest.
+/// The settings from which the rules of one guest port are generated.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct GuestRules {
     pub(super) tap: String,
-    /// Its MAC address, and any others that it may send from.
+    /// The guest's MAC address, and any others that it may send from.
     pub(super) macs: Vec<[u8; 6]>,
     pub(super) address: Ipv4Addr,
     pub(super) prefix: u8,
     pub(super) gateway: Ipv4Addr,
-    /// Further source addresses.
+    /// Additional allowed source addresses.
     pub(super) allowed: Vec<Ipv4Net>,
-    /// Ranges that belong to its network like the subnet.
+    /// Address ranges that belong to the guest's network in addition to its subnet.
     pub(super) secondary_ranges: Vec<Ipv4Net>,
     /// `None`: all IPv6 is dropped.
     pub(super) ipv6: Option<Rules6>,
-    /// Number of the project's network; 0: the one that all projects share.
+    /// The number of the guest's private network; 0 for the shared network.
     pub(super) network: u16,
-    /// Ports where this guest's services really listen.
+    /// The ports on which the agent serves this guest. Requests to ports 80 and 53 are redirected to them.
     pub(super) metadata_port: u16,
     pub(super) dns_udp_port: u16,
     pub(super) dns_tcp_port: u16,
@@ -144,7 +159,7 @@ impl GuestRules {
         )
     }
 
-    /// The IPv4 addresses that it may send from.
+    /// The IPv4 addresses that the guest may send from.
     fn sources(&self) -> impl Iterator<Item = String> {
         let own = Ipv4Net::from(self.address);
         self.allowed
@@ -154,7 +169,7 @@ impl GuestRules {
             .map(|range| range.to_string())
     }
 
-    /// The IPv4 ranges of its network.
+    /// The IPv4 ranges of the guest's network.
     fn ranges(&self) -> impl Iterator<Item = String> {
         let subnet = format!("{}/{}", layout::network(self.address, self.prefix), self.prefix);
         self.secondary_ranges
@@ -179,8 +194,9 @@ impl GuestRules {
         std::iter::once(ipv4).chain(ipv6).collect()
     }
 
-    /// The guest's own chains, by map. `groups` are its security groups' names in the table; with `None`, everything may pass.
-    /// `shared` are the ranges of the shared network.
+    /// Returns the rules of each of the guest's chains, with the name of its verdict map. `groups` are the
+    /// names of its security groups in the table; `None` allows all traffic. `shared` are the ranges of the
+    /// shared network.
     pub(super) fn chains(&self, groups: Option<&[String]>, shared: &[IpNet]) -> Vec<(&'static str, String)> {
         let Self {
             tap,
@@ -244,7 +260,7 @@ impl GuestRules {
         ]
     }
 
-    /// Anti-spoofing. IPv6 packets go on to [`Self::speaks6`].
+    /// Returns the anti-spoofing rules. IPv6 packets continue in the chain of [`Self::speaks6`].
     fn speaks(&self) -> String {
         let Self { tap, address, .. } = self;
         let ipv6 = match self.ipv6 {
@@ -258,8 +274,8 @@ impl GuestRules {
                 own::speaks(own, "ip", &Vec::from_iter(self.ranges().chain(services)))
             }
         };
-        // Without the rules for the metadata address its packets would go on to the outside, where a cloud that this
-        // machine itself is a guest of may answer them.
+        // Other packets to the metadata address are dropped. If they were forwarded and this host is itself a
+        // VM in a cloud, that cloud's metadata service might answer them.
         format!(
             "ether saddr != {macs} counter name {tap}_mac drop\n\
              meta nfproto ipv6 {ipv6}\n\
@@ -275,7 +291,7 @@ impl GuestRules {
         )
     }
 
-    /// Anti-spoofing for IPv6; empty for an IPv4-only guest.
+    /// Returns the anti-spoofing rules for IPv6; empty for an IPv4-only guest.
     pub(super) fn speaks6(&self) -> String {
         let ipv6 = self.ipv6.as_ref();
         ipv6.map_or_else(String::new, |ipv6| {
@@ -283,7 +299,7 @@ impl GuestRules {
         })
     }
 
-    /// What it cannot send, whatever its security groups allow.
+    /// Returns the egress rules that apply regardless of the guest's security groups.
     fn confinement(&self, families: &[Family], shared: &[IpNet]) -> String {
         let drop = format!("counter name {}_egress drop\n", self.tap);
         let mut text = String::new();
@@ -291,19 +307,20 @@ impl GuestRules {
             if self.network > 0 {
                 text.push_str(&own::sends(&self.tap, self.network, ip, ranges));
             }
-            // On another node, a forged tunnel packet would come out as any guest's.
+            // A forged tunnel packet would be decapsulated on another node and could impersonate any guest.
             text.push_str(&format!(
                 "{ip} daddr != {ranges} udp dport {} {drop}",
                 layout::TUNNEL_PORT
             ));
-            // The name server of another node would take it for this node, which sees all names. (Port 53 is everybody's.)
+            // After NAT, another node's DNS server would treat the query as coming from this node, which may
+            // resolve all names. Port 53 stays open, because all other DNS servers use it too.
             for port in self.resolver_ports.iter().filter(|port| **port != 53) {
                 for protocol in ["tcp", "udp"] {
                     text.push_str(&format!("{ip} daddr != {ranges} {protocol} dport {port} {drop}"));
                 }
             }
         }
-        // After NAT, a guest of the shared network on another node would take the packet for one from outside.
+        // After NAT, a shared-network guest on another node would treat the packet as external traffic.
         for range in shared.iter().filter(|_| self.network > 0) {
             let ip = if range.addr().is_ipv4() { "ip" } else { "ip6" };
             text.push_str(&format!("{ip} daddr {range} ct state invalid,untracked {drop}"));
@@ -312,7 +329,8 @@ impl GuestRules {
         text
     }
 
-    /// Its security groups. Their rules for `outside` apply only if the peer is not a guest.
+    /// Returns the rules that evaluate the guest's security groups. Their `outside` rules apply only if the
+    /// peer is not a guest.
     fn filter(&self, groups: &[String], families: &[Family], direction: Direction) -> String {
         let (device, peer) = match direction {
             Direction::Ingress => ("iifname", "saddr"),
@@ -336,12 +354,14 @@ impl GuestRules {
         format!("{text}{}{drop}", jumps("_outside"))
     }
 
-    /// What it may say in ARP: that its addresses have its MAC addresses. Sender 0.0.0.0 asks whether an address is free.
+    /// Returns the ARP rules: the guest may claim only its own IP and MAC addresses. The sender 0.0.0.0 is
+    /// allowed, because it is used to probe whether an address is free.
     pub(super) fn arp(&self) -> String {
         let tap = &self.tap;
         let macs = self.macs();
         let senders = any_of(self.sources());
-        // This machine answers for the neighbours that it has a way to: the one of the guest's network.
+        // The mark makes proxy ARP use the routing table of the guest's network, so the host answers only for
+        // neighbors in that network.
         let marked = match self.network {
             0 => String::new(),
             own => format!("meta mark set {}\n", layout::mark(own)),

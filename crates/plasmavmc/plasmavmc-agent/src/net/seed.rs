@@ -1,4 +1,5 @@
-//! NoCloud seeds: how a guest learns its name, keys and user data. Every guest gets one as a drive labelled `cidata`.
+//! NoCloud seeds, which give a guest its host name, SSH keys and user data. Every guest gets its seed as a
+//! drive labelled `cidata`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,10 +15,10 @@ use super::guest::{Guest, Syntax};
 use super::port::NicSummary;
 
 const LIMIT: Duration = Duration::from_secs(20);
-/// For a guest without user data: cloud-init takes an empty file for a mistake.
+/// The user data of a guest that has none. cloud-init treats an empty file as an error.
 pub(crate) const EMPTY_USER_DATA: &str = "#cloud-config\n";
 
-/// Where an agent keeps its guests' drives.
+/// Returns the directory of the guests' seed drives.
 pub(crate) fn directory(data_dir: &Path) -> PathBuf {
     data_dir.join("seeds")
 }
@@ -26,13 +27,13 @@ fn path(folder: &Path, id: &MachineId) -> PathBuf {
     folder.join(format!("{id}.iso"))
 }
 
-/// A JSON string, which is a YAML string too.
+/// Quotes `text` as a JSON string, which is also a valid YAML string.
 fn quote(text: &str) -> String {
     serde_json::Value::from(text).to_string()
 }
 
-/// The `meta-data` file. Cloud-init takes another `instance-id` for another
-/// machine, and sets it up anew: it has to stay the same on every node.
+/// Renders the `meta-data` file as YAML. The `instance-id` must be the same on every node, because cloud-init
+/// treats a new id as a new machine and provisions it again.
 pub(crate) fn meta_data(guest: &Guest) -> String {
     let mut text = format!(
         "instance-id: {}\nlocal-hostname: {}\n",
@@ -54,8 +55,8 @@ fn key_list(name: &str, guest: &Guest) -> String {
     format!("{name}:\n{}", items.collect::<String>())
 }
 
-/// On one line and with a space after each colon, which FreeBSD 14's YAML parser needs. Keys end with a newline because
-/// CirrOS concatenates them.
+/// Renders the `meta-data` file as JSON, on one line and with a space after each colon, as FreeBSD 14's YAML
+/// parser requires. Keys end with a newline because CirrOS concatenates them.
 fn meta_data_json(guest: &Guest) -> String {
     let keys = guest
         .ssh_keys
@@ -69,18 +70,20 @@ fn meta_data_json(guest: &Guest) -> String {
     )
 }
 
-/// The user's own user data, if there is any.
+/// Returns the user-supplied user data, if any.
 pub(crate) fn user_data(guest: &Guest) -> Option<Vec<u8>> {
     (!guest.user_data.is_empty()).then(|| plasmavmc_core::user_data_for_guest(&guest.user_data))
 }
 
-/// The `user-data` file of a drive. FreeBSD 14 takes keys from there only, so they are repeated where the user gave no user data.
+/// Renders the `user-data` file of a drive. FreeBSD 14 reads SSH keys only from this file, so they are
+/// repeated here if the user supplied no user data.
 fn drive_user_data(guest: &Guest) -> Vec<u8> {
     user_data(guest)
         .unwrap_or_else(|| format!("{EMPTY_USER_DATA}{}", key_list("ssh_authorized_keys", guest)).into())
 }
 
-/// The `network-config` file: what cloud-init does by itself where it is given none.
+/// Renders the `network-config` file. For a single ordinary NIC it matches cloud-init's default: DHCP on that
+/// NIC.
 pub(crate) fn network_config(guest: &Guest) -> String {
     if !guest.nics.is_empty() {
         let nics: Vec<String> = guest.nics.iter().map(nic_config).collect();
@@ -105,7 +108,8 @@ fn nic_config(nic: &NicSummary) -> String {
         text += &format!("    addresses: [{}]\n", Vec::from_iter(addresses).join(", "));
     }
     if *index > 0 {
-        // The DHCP server of a LAN may offer a second default route. And the NIC may be gone at a later boot.
+        // A LAN's DHCP server may offer a second default route, which the high metric ranks below the first.
+        // The NIC is optional because it may be gone at a later boot.
         text += &format!(
             "    dhcp4-overrides: {{route-metric: {}}}\n    optional: true\n",
             2000 + index
@@ -114,7 +118,8 @@ fn nic_config(nic: &NicSummary) -> String {
     text
 }
 
-/// Makes the drive, labelled `cidata`. Whole or not at all.
+/// Builds the seed drive, labelled `cidata`, and renames it into place, so that a partial drive is never
+/// visible.
 pub(crate) async fn make(folder: &Path, guest: &Guest, syntax: Syntax) -> Result<PathBuf, SeedError> {
     fs::create_dir_all(folder)?;
     let target = path(folder, &guest.id);
@@ -152,18 +157,18 @@ pub(crate) async fn make(folder: &Path, guest: &Guest, syntax: Syntax) -> Result
                 String::from_utf8_lossy(&output.stderr).trim().to_owned(),
             ));
         }
-        // Every start makes it again.
+        // The rename need not be durable, because every start rebuilds the drive.
         durable::rename_volatile(&part, &target)?;
         Ok(target.clone())
     };
     let made = made.await;
-    // Keys and user data stand in them; neither may stay when something failed.
+    // The temporary files contain SSH keys and user data, so they are removed even after a failure.
     let _ = fs::remove_dir_all(&files);
     let _ = fs::remove_file(&part);
     made
 }
 
-/// Removes the drive; it need not be there.
+/// Removes the seed drive if it exists.
 pub(crate) fn remove(folder: &Path, id: &MachineId) -> std::io::Result<()> {
     match fs::remove_file(path(folder, id)) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error),

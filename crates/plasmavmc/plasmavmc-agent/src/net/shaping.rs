@@ -1,8 +1,9 @@
 //! Rate limits of a port, as token buckets (`tc-tbf(8)`).
 //!
-//! Linux can only queue what a device sends. So the tap's own queue limits the traffic to the guest, and the traffic from the
-//! guest passes through an `ifb` device with a second queue. The tap's root qdisc is `htb` only because that takes the filter of the
-//! `gate`: without a class, it sends packets straight on.
+//! Linux can only queue the packets that a device sends. The tap's own queue therefore limits the traffic to
+//! the guest, and the traffic from the guest passes through an `ifb` device with a second queue. The tap's
+//! root qdisc is `htb` only because the `gate` module's filter can attach to it. Without a class, `htb`
+//! passes packets through unshaped.
 
 use super::error::NetError;
 use super::ip;
@@ -27,7 +28,8 @@ pub(super) fn device(tap: &str) -> String {
     format!("hvi{}", tap.get(2..).unwrap_or(tap))
 }
 
-/// The commands that give a tap its qdiscs, and remove an older agent's limits. They fail where there is nothing to do.
+/// Returns the `tc` commands that create a tap's qdiscs and remove an older agent's limits. A command fails
+/// if it has nothing to do, so callers ignore errors.
 pub(super) fn qdiscs(tap: &str) -> String {
     format!(
         "qdisc replace dev {tap} root handle 1: htb default 1\nqdisc add dev {tap} ingress\n\
@@ -35,7 +37,7 @@ pub(super) fn qdiscs(tap: &str) -> String {
     )
 }
 
-/// What [`apply`] establishes.
+/// Returns the kernel state that [`apply`] establishes.
 pub(super) fn facts(tap: &str, rates: Rates) -> Vec<Fact> {
     let mut facts = Vec::from_iter((rates.to_guest > 0).then(|| Fact::Qdisc(tap.to_owned(), "tbf")));
     if rates.from_guest > 0 {
@@ -71,7 +73,7 @@ pub(super) async fn clear(tap: &str) {
     }
 }
 
-/// Limits a tap that has no limits, or these.
+/// Applies rate limits to a tap. The tap must have no limits yet, or the same ones.
 pub(super) async fn apply(tap: &str, rates: Rates) -> Result<(), NetError> {
     let mut script = String::new();
     if rates.to_guest > 0 {

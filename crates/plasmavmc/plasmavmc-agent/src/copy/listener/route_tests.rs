@@ -1,4 +1,5 @@
-//! A node that the port expects for one VM passes the handshake, and must still not reach another VM or task.
+//! Tests of connection routing. A node that is expected for one VM passes the TLS handshake, but must not
+//! reach the listener of another VM or task.
 
 use std::time::SystemTime;
 
