@@ -1,7 +1,8 @@
-//! Lists, finds and deletes backups, and decides who sees which.
+//! Lists, looks up and deletes backups, and decides which of them a caller may see.
 //!
-//! A project sees its own namespace on the targets that are offered to it. A cluster administrator can reach every backup
-//! by id, and also sees in every list those whose project this cluster does not have.
+//! A project sees its own namespace on the targets that are offered to it. A cluster administrator can access
+//! every backup by id. Their lists also include foreign backups: those whose project does not exist in this
+//! cluster.
 
 use futures::future::join_all;
 use hearth_api::Pagination;
@@ -23,7 +24,7 @@ use crate::metadata::{Metadata, ROOT_FILE};
 use crate::repositories::{api_error, in_request};
 use crate::{Backups, cluster, describe, precondition, targets};
 
-/// The backups that a caller can reach from a project.
+/// The backups that a caller can access from a project.
 pub(super) struct Catalog<'a> {
     app: &'a Backups,
     scope: &'a Scope<'a>,
@@ -31,7 +32,7 @@ pub(super) struct Catalog<'a> {
     ctx: &'a OpContext,
 }
 
-/// Where a backup is. Its manifest may be unreadable.
+/// A backup's location, and its manifest or the error from reading a damaged one.
 pub(super) struct Found {
     pub(super) target: Stored<TargetRecord>,
     pub(super) repository: Repository,
@@ -73,7 +74,8 @@ impl<'a> Catalog<'a> {
         }
     }
 
-    /// The project's own namespace comes first.
+    /// Returns the namespaces that the caller may search, starting with the project's own. Those of cluster
+    /// backups are excluded.
     async fn namespaces(&self, repository: &Repository) -> Result<Vec<String>, ApiError> {
         let own = self.scope.project.id.to_string();
         let all = if self.is_admin {
@@ -89,6 +91,7 @@ impl<'a> Catalog<'a> {
             .collect())
     }
 
+    /// Returns whether a namespace belongs to no project of this cluster.
     fn is_foreign(&self, namespace: &str) -> bool {
         namespace
             .parse()
@@ -97,6 +100,8 @@ impl<'a> Catalog<'a> {
             .is_none()
     }
 
+    /// Searches all accessible targets concurrently for a backup. A target's error is reported only if no
+    /// other target has the backup.
     pub(super) async fn find(&self, id: &str, at: &BackupLocator) -> Result<Found, ApiError> {
         let missing = || {
             ApiError::new(
@@ -275,8 +280,10 @@ pub async fn list(
     }
     all.items
         .retain(|backup| filter.vm.as_ref().is_none_or(|vm| backup.vm == *vm));
-    (all.items, all.next_page_token) =
+    let (items, next_page_token) =
         page.select(all.items, |backup| format!("{}-{}", backup.id, backup.target));
+    all.items = items;
+    all.next_page_token = next_page_token;
     Ok(all)
 }
 
@@ -326,7 +333,8 @@ pub async fn delete(
         );
     }
     let target = &target.value.name;
-    // Noted before in case this server dies, and after in case a collection ran in between.
+    // Mark the namespace for garbage collection twice: before the deletion in case this server crashes, and
+    // after it in case a collection ran in between and cleared the mark.
     scope.store.note_garbage(target, &namespace).await?;
     in_request(target, async {
         repository.delete(&namespace, &id).await.map_err(api_error)

@@ -1,16 +1,20 @@
-//! Backups that the cluster takes, stores and restores.
+//! Creates, stores and restores the cluster's backups.
 //!
 //! ```text
 //!   request or schedule --> job record + operation --> job runner (on the leader) ---> repository
 //!                                                        '--> transfer --> the VM's node
 //! ```
 //!
-//! It does not know HTTP routes, or how a node reads a disk.
+//! This crate does not know about HTTP routes, or how a node reads a disk.
 //!
 //! Entry points: [`Backups`], and one module per resource.
 //!
-//! Invariants: the repository alone says which backups exist; a project's backups are in the namespace of its id, so a
-//! later project of the same name does not see them; passphrases and S3 keys are stored sealed and never reach a node.
+//! Invariants:
+//!
+//! - The repository is the only source of truth for which backups exist.
+//! - A project's backups are stored in a namespace named after its id, so a later project of the same name
+//!   cannot see them.
+//! - Passphrases and S3 keys are stored encrypted, and are never sent to a node.
 
 #![allow(
     missing_docs,
@@ -56,7 +60,7 @@ use plasmavmc_vms::vm::invalid;
 
 pub use self::repositories::Repositories;
 
-/// The server's state, with the backup repositories. Clones share it.
+/// The server's shared state, extended with the backup repositories. Clones refer to the same state.
 #[derive(Clone)]
 pub struct Backups {
     app: App,
@@ -111,7 +115,8 @@ impl FromRef<Backups> for Authorizer {
     }
 }
 
-/// The background tasks of every server. Others reach this one at `address`.
+/// Returns the background tasks that run on every server. `address` is where the other servers reach this
+/// one.
 pub fn background_tasks(app: &Backups, address: SocketAddr) -> Vec<BackgroundTask> {
     app.repositories.set_address(address);
     let mut tasks = vec![probe::task(app.store(), address), cluster::node::task(app)];
@@ -119,6 +124,7 @@ pub fn background_tasks(app: &Backups, address: SocketAddr) -> Vec<BackgroundTas
     tasks
 }
 
+/// Returns the background tasks that run only on the leader.
 pub fn leader_tasks(app: &Backups, term: &Term) -> Vec<BackgroundTask> {
     let mut tasks = vec![cluster::job::task(app, term), cluster::restore::import::task(app)];
     if !app.repositories.is_drill() {

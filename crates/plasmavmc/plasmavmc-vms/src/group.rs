@@ -1,10 +1,10 @@
-//! Groups of VMs that are placed with regard to each other.
+//! Placement groups: sets of VMs that the scheduler keeps together on one node or apart on different nodes.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use iam_client::OpContext;
 use iam_client::projects::ResourceKind;
-use plasmavmc_client::types::{Group, GroupCreate, GroupList, GroupMember, GroupRule as Wire};
+use plasmavmc_client::types::{Group, GroupCreate, GroupList, GroupMember, GroupRule as WireGroupRule};
 use plasmavmc_core::GroupRule;
 use plasmavmc_store::Stored;
 use plasmavmc_store::records::{GroupRecord, VERSION};
@@ -14,6 +14,7 @@ use crate::idempotency::IdempotencyKey;
 use crate::vm::invalid;
 use crate::{App, Scope, wire};
 
+/// Creates a placement group. Succeeds without a change if an identical group already exists.
 pub async fn create(
     app: &App,
     ctx: &OpContext,
@@ -43,8 +44,8 @@ pub async fn create(
         version: VERSION,
         name: name.clone(),
         rule: match request.rule {
-            Wire::Apart => GroupRule::Apart,
-            Wire::Together => GroupRule::Together,
+            WireGroupRule::Apart => GroupRule::Apart,
+            WireGroupRule::Together => GroupRule::Together,
         },
         strict: request.strict,
         members: Default::default(),
@@ -62,7 +63,7 @@ pub async fn create(
     if let Some(earlier) = once.earlier().await? {
         return Ok(earlier);
     }
-    // One that is there already as it is asked for is as good as a new one.
+    // The name is taken. An existing group with the same settings satisfies the request.
     let existing = find(&scope, name.as_str()).await?;
     if (existing.value.rule, existing.value.strict) == (record.rule, record.strict) {
         let answer = shown(&scope, existing.value).await?;
@@ -96,7 +97,7 @@ pub async fn get(app: &App, ctx: &OpContext, project: &str, group: &str) -> Resu
     shown(&scope, group.value).await
 }
 
-/// Deletes a group without members.
+/// Deletes a placement group. Fails if the group still has members.
 pub async fn delete(
     app: &App,
     ctx: &OpContext,
@@ -143,11 +144,11 @@ pub fn missing(group: &str, project: &Name) -> ApiError {
     .hint("list placement groups with `hearth group list`, or create one with `hearth group create`")
 }
 
-/// With the members' names.
+/// Builds the API response for a group, including the names of its members.
 async fn shown(scope: &Scope<'_>, group: GroupRecord) -> Result<Group, ApiError> {
     let mut members = Vec::new();
     for (vm, node) in &group.members {
-        // One that has just gone is no member any more.
+        // Skip a VM that was deleted after the group was read.
         if let Some(view) = scope.store.vm(scope.project.id, *vm).await? {
             members.push(GroupMember {
                 id: *vm,

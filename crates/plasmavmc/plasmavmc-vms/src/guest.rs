@@ -1,4 +1,4 @@
-//! Commands and files in a guest, through its guest agent.
+//! Runs commands and transfers files in a VM through its guest agent.
 
 use std::time::Duration;
 
@@ -23,9 +23,10 @@ use crate::vm::{invalid, running};
 const MAX_ARGUMENTS: usize = 1024;
 const MAX_PATH_BYTES: usize = 4096;
 const MAX_WAIT_S: u32 = 20;
-/// Below the 30 seconds that clients wait.
+/// Shorter than the clients' 30-second timeout.
 const START_TIMEOUT: Duration = Duration::from_secs(24);
 const POLL_TIMEOUT: Duration = Duration::from_secs(160);
+/// Initial delay between attempts to kill a command. It grows by the same amount after each attempt.
 const KILL_RETRY: Duration = Duration::from_secs(1);
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -59,7 +60,7 @@ impl Guest {
             .call(Request::ExecStart(exec_start(exec)?), START_TIMEOUT)
             .await?;
         let exec = wire(reply.exec.unwrap_or_default());
-        // Not the command line, which may hold secrets.
+        // The command line is not logged, because it may contain secrets.
         tracing::info!(vm = %self.vm.id, by = %ctx.actor().name(), exec.pid, "command started in a guest");
         Ok(exec)
     }
@@ -73,7 +74,8 @@ impl Guest {
         Ok(wire(reply.await?.exec.unwrap_or_default()))
     }
 
-    /// Finds the VM's agent again, which may have restarted or be on another node.
+    /// Looks up the VM and its node's agent again, because the agent may have restarted or the VM may have
+    /// moved.
     async fn reconnect(&mut self, app: &App) -> Result<(), ApiError> {
         let found = app.store().vm(self.vm.project_id, self.vm.id).await?;
         self.vm = found
@@ -88,7 +90,7 @@ impl Guest {
         self.vm.id
     }
 
-    /// Tries to kill a command until it has ended or is gone.
+    /// Kills a command, retrying until the call succeeds or the command or its VM no longer exists.
     #[hearth_service::boxed]
     pub async fn kill(&mut self, app: &App, pid: u32) {
         let mut pause = KILL_RETRY;
@@ -105,7 +107,7 @@ impl Guest {
         }
     }
 
-    /// Reads one chunk. A short one is the last.
+    /// Reads one chunk of a file. A chunk shorter than `FILE_CHUNK_BYTES` is the last one.
     pub async fn read(&self, path: &str, offset: u64) -> Result<Vec<u8>, ApiError> {
         let read = FileRead {
             path: checked_path(path)?,
@@ -115,7 +117,7 @@ impl Guest {
         Ok(self.call(Request::FileRead(read), CHUNK_TIMEOUT).await?.data)
     }
 
-    /// Writes one chunk. The first one truncates the file, or creates it with `mode`.
+    /// Writes one chunk of a file. The first chunk truncates the file, or creates it with `mode`.
     pub async fn write(&self, path: &str, offset: u64, data: Vec<u8>, mode: u32) -> Result<(), ApiError> {
         let write = FileWrite {
             path: checked_path(path)?,

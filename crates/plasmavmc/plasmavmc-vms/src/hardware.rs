@@ -13,12 +13,13 @@ use plasmavmc_core::{Hypervisor, VmRequest};
 use crate::vm::invalid;
 use crate::{App, image};
 
-/// Enough for the installers of the common Linux distributions.
+/// Default memory of a VM that is created with a CD. It is enough for the installers of the common Linux
+/// distributions.
 const INSTALLER_MEMORY_BYTES: u64 = 2 << 30;
-/// OVMF does not start with less.
+/// OVMF does not start with less memory than this.
 const MIN_UEFI_MEMORY_BYTES: u64 = 128 << 20;
 
-/// What Windows 11 requires, and devices that its installer has drivers for.
+/// Returns the hardware that Windows 11 requires, with devices for which its installer has drivers.
 fn windows_preset() -> ImageDefaults {
     let mut preset = ImageDefaults::default();
     preset.vcpus = Some(2);
@@ -31,9 +32,11 @@ fn windows_preset() -> ImageDefaults {
     preset
 }
 
-/// Completes a user's request from its image, then from the preset of its operating system.
+/// Fills in the unset fields of a user's request, first from the image's defaults and then from the preset of
+/// the operating system.
 ///
-/// Clones and restored VMs do not pass here: they keep the hardware that their system was installed on.
+/// This is not called for clones and restored VMs, which keep the hardware that their operating system was
+/// installed on.
 pub async fn with_defaults(
     app: &App,
     ctx: &OpContext,
@@ -44,7 +47,7 @@ pub async fn with_defaults(
     let mut of_image = ImageDefaults::default();
     let mut boots = Some(request.image.as_str()).filter(|image| !image.is_empty());
     if let Some(name) = &request.boot_volume {
-        // A missing volume or image is reported by the creation.
+        // VM creation reports a missing volume or image, so it is not an error here.
         let volume = match crate::volume::find(&scope, name).await {
             Err(error) if error.kind == ErrorKind::NotFound => None,
             found => Some(found?),
@@ -65,14 +68,16 @@ pub async fn with_defaults(
     }
     let request = completed(request, &of_image);
     if request.data_disks.is_some() {
-        // They can be detached, and then outlive the VM.
+        // Data disks are volumes that can be detached and outlive the VM, so they need the permission to
+        // create volumes.
         app.in_project(ctx, "vmc.volume.create", project)?;
     }
     Ok(request)
 }
 
 fn completed(mut request: VmConfig, of_image: &ImageDefaults) -> VmConfig {
-    // The other hypervisors boot a kernel directly, whatever firmware the disk was made for.
+    // Only KVM runs firmware. The other hypervisors boot a kernel directly, regardless of the firmware that
+    // the image expects.
     let has_firmware = ["", Hypervisor::KVM.as_str()].contains(&request.hypervisor.as_str());
     if has_firmware {
         request.settings.inherit_hardware(&of_image.settings);
@@ -103,6 +108,7 @@ fn completed(mut request: VmConfig, of_image: &ImageDefaults) -> VmConfig {
     request
 }
 
+/// Checks that the hardware settings are consistent and that the VM's hypervisor supports them.
 pub(crate) fn validate(settings: &VmSettings, vm: &VmRequest) -> Result<(), ApiError> {
     if settings.has_custom_hardware() && vm.hypervisor != Hypervisor::KVM {
         let message = format!(

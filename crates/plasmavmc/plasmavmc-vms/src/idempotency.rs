@@ -1,8 +1,10 @@
-//! Requests that may be repeated: with an idempotency key, the same request is carried out once and answered the same.
+//! Idempotent requests. A request that is repeated with the same idempotency key is executed once and always
+//! gets the same response.
 //!
-//! The record of a request is written in the transaction of its change. So there is no moment at which the change
-//! stands and a repetition would not find it, nor one at which two of them run: the second loses its transaction,
-//! looks again, and gives the first one's answer. A request that was refused has changed nothing and leaves nothing.
+//! The request's record is written in the same transaction as its change, on the condition that no such
+//! record exists. A retry therefore always finds the record of a committed change, even after a crash. Of two
+//! concurrent attempts, the second fails its transaction, reads the record and returns the first attempt's
+//! response. A rejected request changes nothing and leaves no record.
 
 use chainfire_client::Compare;
 use hearth_service::error::{ApiError, ErrorKind};
@@ -17,7 +19,8 @@ use sha2::{Digest, Sha256};
 
 pub use hearth_api::IdempotencyKey;
 
-/// One request.
+/// The idempotency state of one request. If the request has no idempotency key, nothing is stored or looked
+/// up.
 pub struct Once<'a> {
     store: &'a Store,
     keyed: Option<Keyed>,
@@ -26,9 +29,11 @@ pub struct Once<'a> {
 /// A request that has an idempotency key.
 #[derive(Clone, Debug)]
 pub struct Keyed {
-    /// Where its record is.
+    /// The Chainfire key of the request's record.
     at: String,
+    /// The name of the API call, such as `stop_vm`.
     call: &'static str,
+    /// Digest of the call and its arguments, which detects reuse of the key for a different request.
     sha256: String,
 }
 
@@ -37,7 +42,7 @@ impl Keyed {
         &self.at
     }
 
-    /// Stores the request's response, unless the key is spent.
+    /// Returns the write that stores the response, with a guard that fails if the key has already been used.
     pub fn write_set<T: Serialize>(&self, answer: &T) -> Result<WriteSet, ApiError> {
         let answer = serde_json::to_value(answer)
             .map_err(|error| ApiError::internal("storing the response of a request", error))?;
@@ -56,8 +61,9 @@ impl Keyed {
 }
 
 impl<'a> Once<'a> {
-    /// A request to something in a project, or of the whole cluster: the same key means nothing elsewhere. `what`
-    /// is everything that makes it another request.
+    /// Creates the idempotency state of a request. Keys are scoped to `project`, or to the cluster if it is
+    /// `None`. `what` must contain everything that distinguishes this request from another request of the
+    /// same `call`.
     pub fn new(
         store: &'a Store,
         project: Option<ProjectId>,
@@ -79,8 +85,8 @@ impl<'a> Once<'a> {
         })
     }
 
-    /// Carries the request out once: returns the stored response, or repeats `attempt` as [`retry`] does. Its transaction must
-    /// include [`Self::write_set`].
+    /// Executes the request at most once. Returns the stored response if there is one; otherwise repeats
+    /// `attempt` as [`retry`] does. The transaction of `attempt` must include [`Self::write_set`].
     pub async fn run<T, F>(&self, attempt: impl Fn() -> F) -> Result<T, ApiError>
     where
         T: DeserializeOwned,
@@ -97,13 +103,15 @@ impl<'a> Once<'a> {
                 }
                 Err(error) => error,
             };
-            // The same request may just have taken the name or the last of the quota.
+            // The attempt may have failed because a concurrent duplicate of this request just took the name
+            // or the remaining quota. In that case, return the duplicate's response.
             self.earlier().await?.ok_or(error).map(Some)
         })
         .await
     }
 
-    /// The answer, if this request was carried out before.
+    /// Returns the stored response if this request was already executed. Fails if the key was used for a
+    /// different request.
     pub async fn earlier<T: DeserializeOwned>(&self) -> Result<Option<T>, ApiError> {
         let Some(keyed) = &self.keyed else {
             return Ok(None);
@@ -120,7 +128,7 @@ impl<'a> Once<'a> {
             .map_err(|error| ApiError::internal("reading the stored response of an earlier request", error))
     }
 
-    /// What goes into the transaction that carries it out.
+    /// Returns the guard and write to include in the transaction that executes the request.
     pub fn write_set<T: Serialize>(&self, answer: &T) -> Result<WriteSet, ApiError> {
         self.keyed
             .as_ref()
@@ -131,7 +139,8 @@ impl<'a> Once<'a> {
         self.keyed.clone()
     }
 
-    /// Keeps the answer to a request that found everything as it asks for. False: the same request was faster.
+    /// Stores the response of a request that needs no change, provided that `guards` hold. Returns `false` if
+    /// a guard failed or a concurrent duplicate stored its response first.
     pub async fn keep<T: Serialize>(&self, answer: &T, guards: Vec<Compare>) -> Result<bool, ApiError> {
         if self.keyed.is_none() {
             return Ok(true);
@@ -141,13 +150,13 @@ impl<'a> Once<'a> {
         Ok(self.store.keep_answer(write_set).await?)
     }
 
-    /// Where the record of it is, if it has a key.
+    /// Returns the Chainfire key of the request's record, if the request has an idempotency key.
     pub fn at(&self) -> Option<&str> {
         self.keyed.as_ref().map(Keyed::at)
     }
 }
 
-/// The answer to a key that is spent.
+/// Returns the error for an idempotency key that was already used for a different request.
 pub(crate) fn other_request(call: &str) -> ApiError {
     let message = format!("this idempotency key was already used for a different request ({call})");
     ApiError::new(ErrorKind::Conflict, message).hint("use a new key for a new request")
@@ -159,7 +168,7 @@ pub(crate) fn sha256_of(what: &impl Serialize) -> Result<String, ApiError> {
 }
 
 impl<'a> crate::Scope<'a> {
-    /// [`Once::new`] for a request in this project.
+    /// Calls [`Once::new`] for a request in this project.
     pub fn once(
         &self,
         key: &IdempotencyKey,

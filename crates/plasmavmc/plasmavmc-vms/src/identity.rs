@@ -1,4 +1,5 @@
-//! Gives a restored or rolled-back VM the identity that its disks were saved with.
+//! Restores the identity that was saved with a VM's disks, such as its addresses and disk serial numbers,
+//! after a restore or rollback.
 
 use std::net::Ipv4Addr;
 
@@ -16,7 +17,8 @@ use plasmavmc_store::{Store, encode, keys, unchanged};
 use crate::nic::draft::check_addresses;
 use crate::{App, Scope};
 
-/// Changes `after`, the next record of an existing VM. Returns what must be written with it.
+/// Applies `identity` to `after`, the next record of an existing VM. Returns the writes that must be
+/// committed with that record.
 pub async fn restore(
     app: &App,
     scope: &Scope<'_>,
@@ -27,7 +29,7 @@ pub async fn restore(
     let old = &before.record.value;
     after.inherit(identity);
     let mut nics = identity.nics.clone();
-    // Only secondary NICs can be replaced while the node has them.
+    // While the VM is active on its node, only secondary NICs can be replaced.
     nics.retain(|nic| nic.index > 0 || before.stays_off());
     restore_nics(app, scope, after, &nics).await?;
     for (was, mut port) in old.ports().into_iter().zip(after.ports()) {
@@ -44,7 +46,8 @@ pub async fn restore(
     Ok(claims.and(restore_serials(scope.store, after, identity).await?))
 }
 
-/// Gives the VM's volumes their serial numbers. Returns the changes of their records.
+/// Restores the saved serial numbers of the VM's volumes, except those that the VM already uses. Returns the
+/// updates of the volume records.
 pub async fn restore_serials(
     store: &Store,
     vm: &mut VmRecord,
@@ -71,7 +74,8 @@ pub async fn restore_serials(
     Ok(write_set)
 }
 
-/// Gives the VM's ports those saved addresses and MAC addresses that are free. The caller claims them.
+/// Assigns the saved IP and MAC addresses to the VM's ports where they are still free. The caller must claim
+/// them.
 pub async fn restore_nics(
     app: &App,
     scope: &Scope<'_>,
@@ -102,6 +106,7 @@ pub async fn restore_nics(
     Ok(())
 }
 
+/// Returns a copy of `port` with `address`, or `None` if the port cannot have that address.
 fn with_address(app: &App, port: &Port, mode: NetworkMode, address: Ipv4Addr) -> Option<Port> {
     let mut next = Port {
         address,
@@ -114,7 +119,7 @@ fn with_address(app: &App, port: &Port, mode: NetworkMode, address: Ipv4Addr) ->
             .is_guest_address(address)
             .then_some(next);
     }
-    // It must be an address that the user could have chosen.
+    // Validate the address as if the user had requested it explicitly.
     next.options.fixed_address = true;
     check_addresses(app, &next).ok()?;
     next.options.fixed_address = port.options.fixed_address;
@@ -124,8 +129,10 @@ fn with_address(app: &App, port: &Port, mode: NetworkMode, address: Ipv4Addr) ->
     Some(next)
 }
 
-/// A guest finds its NIC by the MAC address, so that stays even where the address that it was generated from cannot. Each
-/// routed NIC is alone on its link.
+/// Returns a copy of `port` with `mac`, or `None` if the port cannot have that MAC address.
+///
+/// A guest identifies its NIC by the MAC address, so the MAC address is restored even if the IP address that
+/// it was derived from is not. This causes no conflict, because each routed NIC is alone on its link.
 fn with_mac(app: &App, port: &Port, mode: NetworkMode, mac: MacAddress) -> Option<Port> {
     let mut next = port.clone();
     next.options.mac = Some(mac).filter(|mac| *mac != MacAddress::derived(port.address));

@@ -1,6 +1,7 @@
-//! Images: who sees which, publishing, deletion.
+//! Image visibility, publishing and deletion.
 //!
-//! An image is public or belongs to one project. A name means the project's own image first, then the public one.
+//! An image is either public or owned by one project. A name resolves to the project's own image first, and
+//! otherwise to the public one.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, ProjectId};
@@ -38,8 +39,8 @@ pub(crate) fn project_image(record: &ImageRecord) -> ProjectImage {
     }
 }
 
-/// The project, for a caller with `action` there or with `cluster_action` on the root. The latter keeps custom roles
-/// working that were written to manage images before projects had any.
+/// Returns the project's scope if the caller has `action` on the project or `cluster_action` on the root. The
+/// second check supports custom roles that manage images with cluster-wide permissions only.
 pub(crate) fn project_scope<'a>(
     app: &'a App,
     ctx: &OpContext,
@@ -59,7 +60,7 @@ pub(crate) fn project_scope<'a>(
     })
 }
 
-/// The image of that name in a project, or with `None` among the public ones.
+/// Looks up an image by name in `project`, or among the public images if `project` is `None`.
 async fn find(
     store: &Store,
     project: Option<ProjectId>,
@@ -71,7 +72,8 @@ async fn find(
     }
 }
 
-/// The image that a name means in a project. Everything that uses an image finds it here.
+/// Resolves an image name in a project, falling back to the public images. All uses of an image by name go
+/// through this function.
 pub async fn resolve(scope: &Scope<'_>, name: &str) -> Result<Option<Stored<ImageRecord>>, ApiError> {
     match find(scope.store, Some(scope.project.id), name).await? {
         Some(own) => Ok(Some(own)),
@@ -128,7 +130,8 @@ pub async fn get_in_project(
     Ok(project_image(&image.value))
 }
 
-/// Publishes a project's image, or moves a public one into the project. VMs and volumes made from it are not affected.
+/// Publishes a project's image, or moves a public image into the project. VMs and volumes created from the
+/// image are not affected.
 pub async fn set_public(
     app: &App,
     ctx: &OpContext,
@@ -160,7 +163,7 @@ pub async fn set_public(
                     return Ok(Some(answer));
                 }
             }
-            // It moved between the two reads.
+            // The image moved between the two reads, so retry.
             (Some(image), Some(other)) if image.value.id == other.value.id => {}
             (Some(_), Some(_)) => {
                 let message =
@@ -169,7 +172,8 @@ pub async fn set_public(
                     .hint("delete one of them, or import the file under another name"));
             }
             (Some(image), None) => {
-                // Servers that predate private images drop their copy when the public record goes.
+                // Servers of releases without private images delete their copy of the file when the public
+                // record is removed, so this server must have its own copy first.
                 if !public && !app.images().path(&image.value.sha256).exists() {
                     let message = format!("this server has no copy of image `{name}` yet");
                     return Err(ApiError::new(ErrorKind::Unavailable, message).hint("try again in a moment"));
@@ -218,8 +222,11 @@ pub async fn delete_in_project(
     Ok(())
 }
 
-/// Deletes an image that no VM was made from. It is marked first, so that no VM can be made from it during the search
-/// for its users.
+/// Deletes an image that is not in use. With `when_unused`, an image that is in use is retired instead, and
+/// deleted later.
+///
+/// The image is marked as deleting before the search for its users. VM creation compares the image's
+/// revision, so no new user can appear during the search.
 async fn delete_from(
     app: &App,
     store: &Store,
@@ -235,7 +242,7 @@ async fn delete_from(
             return Ok(None);
         };
         if let Some(in_use) = in_use(store, &marked.value, name).await? {
-            // An appliance finds its data disks by their names.
+            // A data disk of an appliance cannot be retired, because the appliance refers to it by name.
             if when_unused
                 && crate::image_contents::part_of_appliance(store, &marked.value)
                     .await?
@@ -246,6 +253,8 @@ async fn delete_from(
             store.mark_image(&marked, false).await?;
             return Err(in_use);
         }
+        // Hold the lock until the file is removed, so that a concurrent import of the same file cannot lose
+        // it.
         let _changing = app.images().changing.lock().await;
         if store.remove_image(&marked, once.write_set(&())?).await? {
             return drop_bytes(app.images(), store, &marked.value.sha256)
@@ -257,7 +266,7 @@ async fn delete_from(
     .await
 }
 
-/// Frees the name of an image that is in use, and leaves the image to [`delete_retired`].
+/// Renames an image that is in use, which frees its name, and marks it for deletion by [`delete_retired`].
 async fn retire(store: &Store, image: &Stored<ImageRecord>, once: &Once<'_>) -> Result<bool, ApiError> {
     let name = format!(
         "{:.46}-retired-{:08x}",
@@ -285,7 +294,7 @@ async fn after_deletion(app: &App, project: Option<ProjectId>) {
     }
 }
 
-/// Deletes the retired images that nothing uses any more, among the markers below `prefix`.
+/// Deletes the retired images that are no longer in use. Only the markers under `prefix` are considered.
 #[hearth_service::boxed]
 pub async fn delete_retired(app: &App, prefix: &str) -> Result<(), ApiError> {
     let store = app.store();
@@ -315,9 +324,10 @@ pub async fn delete_retired(app: &App, prefix: &str) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// The error that keeps an image from being deleted, if something uses it.
+/// Returns the error that prevents deletion if a VM, a volume or an appliance uses the image.
 async fn in_use(store: &Store, image: &ImageRecord, name: &str) -> Result<Option<ApiError>, ApiError> {
-    // An image that was public once may have users in other projects, whose names its owner must not learn.
+    // A formerly public image may be in use in other projects. Its owner must not learn the names of those
+    // projects or their resources.
     let describe = |kind: &str, user: &Name, project: &Name, id: ProjectId| match image.project {
         Some(owner) if owner != id => format!("a {kind} of another project"),
         _ => format!("{kind} `{user}` of project `{project}`"),

@@ -1,4 +1,5 @@
-//! What an import found in an image, as its record holds it: its kind, the defaults of its VMs, and an appliance's data disks.
+//! Fills in an image's record from the inspection of its file: the image kind, the default VM settings and an
+//! appliance's data disks.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::ImageId;
@@ -18,7 +19,8 @@ fn defaults(needs: &Requirements) -> ImageDefaults {
     defaults.vcpus = needs.vcpus;
     defaults.memory_bytes = needs.memory_bytes.map(|bytes| bytes.next_multiple_of(1 << 20));
     let settings = &mut defaults.settings;
-    // An installed Windows keeps what it was installed with, and not what the preset gives to a new one.
+    // For Windows, record disabled features explicitly. An installed system must keep the hardware it was
+    // installed on, and must not inherit the preset for new Windows VMs.
     let stated = |on: bool| (on || needs.windows).then_some(on);
     settings.firmware = stated(needs.uefi).map(|uefi| if uefi { Firmware::Uefi } else { Firmware::Bios });
     settings.secure_boot = stated(needs.secure_boot);
@@ -27,7 +29,8 @@ fn defaults(needs: &Requirements) -> ImageDefaults {
     defaults
 }
 
-/// The defaults of an image of a VM's root disk: the firmware and devices that its system was installed on.
+/// Returns the defaults for an image of a VM's root disk: the firmware and devices that its operating system
+/// was installed on.
 pub(crate) fn defaults_of_vm(settings: &VmSettings) -> ImageDefaults {
     let mut of_vm = defaults(&Requirements {
         uefi: settings.has_uefi(),
@@ -40,7 +43,7 @@ pub(crate) fn defaults_of_vm(settings: &VmSettings) -> ImageDefaults {
     of_vm
 }
 
-/// Completes the record of a new image. Returns those of its data disks, which are images of their own.
+/// Completes the record of a new image. Returns the records of its data disks, which are separate images.
 pub fn describe(record: &mut ImageRecord, inspected: &Inspected) -> Result<Vec<ImageRecord>, ApiError> {
     record.kind = match inspected.kind {
         Kind::Disk => ImageKind::Disk,
@@ -84,7 +87,7 @@ pub fn describe(record: &mut ImageRecord, inspected: &Inspected) -> Result<Vec<I
     Ok(images)
 }
 
-/// The error for a data disk whose name another image has, if there is one.
+/// Returns an error if an existing image has the name of one of the data disks.
 pub(crate) async fn name_conflict(
     store: &Store,
     data_disks: &[ImageRecord],
@@ -102,7 +105,7 @@ pub(crate) async fn name_conflict(
     Ok(None)
 }
 
-/// The error that keeps a data disk from being deleted before its appliance.
+/// Returns an error if the image is a data disk of an appliance, which must be deleted first.
 pub(crate) async fn part_of_appliance(
     store: &Store,
     image: &ImageRecord,

@@ -1,4 +1,4 @@
-//! Making an image of a VM's root disk.
+//! Creates an image from a VM's root disk.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::OpContext;
@@ -18,6 +18,7 @@ use crate::jobs::{Job, new_job};
 use crate::vm::find;
 use crate::{App, Scope};
 
+/// Queues a job that creates the image, and waits for its result.
 pub async fn create(
     app: &App,
     ctx: &OpContext,
@@ -26,7 +27,7 @@ pub async fn create(
     key: &IdempotencyKey,
 ) -> Result<ProjectImage, ApiError> {
     let scope = app.in_project(ctx, "vmc.projectimage.import", project)?;
-    // Whoever can use the image can read the disk.
+    // The image exposes the disk's contents, so the caller also needs the permission to back up the VM.
     app.in_project(ctx, "vmc.vm.backup", project)?;
     let store = scope.store;
     let project = Some(scope.project.id);
@@ -59,7 +60,7 @@ fn once<'a>(scope: &Scope<'a>, request: &ImageCreate, key: &str) -> Result<Once<
     scope.once(&IdempotencyKey(Some(key.to_owned())), "create_image", request)
 }
 
-/// The job.
+/// Runs the job: exports the root disk to a qcow2 file and registers the file as an image.
 #[hearth_service::boxed]
 pub async fn run(job: &Job, request: &ImageCreate, key: &str) -> Result<String, ApiError> {
     let app = &job.app;

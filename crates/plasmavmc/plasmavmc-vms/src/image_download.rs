@@ -1,7 +1,8 @@
-//! Importing an image that the server downloads, for clients that cannot do so themselves, such as browsers.
+//! Imports an image that the server downloads from a URL. This serves clients that cannot download it
+//! themselves, such as browsers.
 //!
-//! The server can reach addresses that tenants must not. So a project's members may download only catalog images from
-//! their publishers, and any other URL needs `vmc.image.import` on the cluster.
+//! The server can reach addresses that tenants must not reach. Project members may therefore only download
+//! catalog images from their publishers. Any other URL requires `vmc.image.import` on the cluster.
 
 use std::time::Duration;
 
@@ -61,7 +62,8 @@ pub async fn download(
     image_job::submit(scope.store, &once, &job, &name).await
 }
 
-/// The whole project can read a job's error, and the requester's URLs may hold credentials.
+/// Removes the request's URLs from a job's error message. They may contain credentials, and every project
+/// member can read the error.
 pub fn hide_urls(request: &ImageDownload, error: &mut String) {
     let given = [&request.checksum, &request.url, &request.mirror]
         .into_iter()
@@ -75,7 +77,7 @@ fn once<'a>(scope: &Scope<'a>, request: &ImageDownload, key: &str) -> Result<Onc
     scope.once(&IdempotencyKey(Some(key.to_owned())), "download_image", request)
 }
 
-/// The job.
+/// Runs the job: downloads, verifies and converts the file, and registers it as an image.
 #[hearth_service::boxed]
 pub async fn run(job: &Job, request: &ImageDownload, key: &str) -> Result<String, ApiError> {
     let app = &job.app;
@@ -106,7 +108,8 @@ fn is_url(text: &str) -> bool {
     text.starts_with("https://") || text.starts_with("http://")
 }
 
-/// The file's URL, and its checksum or that of a checksum file.
+/// Returns the URL to download, and either a checksum or the URL of a checksum file. Plain HTTP is allowed
+/// only with a checksum.
 fn locate(request: &ImageDownload) -> Result<(String, Option<String>), ApiError> {
     let checksum = request.checksum.clone();
     let (url, checksum) = match (&request.url, &request.catalog, &request.mirror) {
@@ -131,6 +134,8 @@ fn locate(request: &ImageDownload) -> Result<(String, Option<String>), ApiError>
         .hint("use an https:// URL, or http:// together with a checksum"))
 }
 
+/// Parses `value` as a checksum or, if it is a URL, downloads the checksum file and selects the entry for
+/// `file_name`.
 async fn resolve(value: &str, file_name: &str) -> Result<Checksum, ApiError> {
     let value = value.trim();
     let unusable = |why| invalid(format!("the checksum `{}` {why}", value.escape_debug()));
@@ -174,7 +179,7 @@ async fn receive(job: &Job, url: &str, checksum: Option<Checksum>) -> Result<Inc
     }
 }
 
-/// `https_only` also applies to redirects.
+/// Sends a GET request and fails on an error status. `https_only` also applies to redirects.
 async fn get(url: &str, https_only: bool) -> Result<reqwest::Response, ApiError> {
     // This fails only if a provider is installed already.
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();

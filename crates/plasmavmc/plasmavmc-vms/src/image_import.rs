@@ -1,4 +1,4 @@
-//! Importing an upload as an image, public or of a project.
+//! Imports an uploaded file as a public or project image.
 
 use axum::body::{Body, BodyDataStream};
 use bytes::Bytes;
@@ -28,7 +28,8 @@ use crate::jobs::{Job, Transfer, cluster, new_job};
 use crate::vm::invalid;
 use crate::{App, image_contents, wire};
 
-/// How much of a refused upload is read on, so that a client that is still sending gets to see the answer.
+/// Maximum number of bytes that are read and discarded from a rejected upload, so that a client that is still
+/// sending receives the response.
 const MAX_DRAIN_BYTES: u64 = 64 << 20;
 const MAX_DRAIN: std::time::Duration = std::time::Duration::from_secs(5);
 
@@ -44,7 +45,8 @@ pub struct UploadQuery {
     sha256: Option<String>,
 }
 
-/// A request to import its body under a name. The same bytes under the same name again are no error; other bytes are.
+/// A request to import the request body as an image. Uploading the same content under the same name again
+/// succeeds; different content under an existing name is an error.
 pub struct Upload {
     name: String,
     query: UploadQuery,
@@ -52,6 +54,7 @@ pub struct Upload {
     body: BodyDataStream,
 }
 
+/// Converts an error from receiving, converting or storing an image file into an API error.
 pub fn refused(error: ImageError) -> ApiError {
     let (kind, hint) = match &error {
         ImageError::TooLarge { .. } => (
@@ -118,7 +121,8 @@ impl Upload {
         }
     }
 
-    /// `view` makes the response, which is also what a repetition under the same idempotency key gets.
+    /// Receives, converts and registers the image. `view` builds the response, which is also stored for
+    /// retries with the same idempotency key.
     async fn import<T: Serialize + DeserializeOwned + Send + Sync>(
         &mut self,
         app: &App,
@@ -139,7 +143,8 @@ impl Upload {
                 &(&name, format, sha256),
             )
         };
-        // The digest identifies the request, so without one the body is read before a retry can be recognized.
+        // The digest is part of the request's identity. Without one, the body must be read before a retry can
+        // be recognized.
         let expected = self.query.sha256.as_deref().map(str::to_ascii_lowercase);
         if let Some(sha256) = &expected {
             if !is_sha256(sha256) {
@@ -150,7 +155,7 @@ impl Upload {
                 return Ok(earlier);
             }
         }
-        // Its size is known only after the conversion.
+        // The final size is known only after conversion, so this early check assumes one byte.
         check_quota(app, project, name.label(), &[1]).await?;
         let job = new_job(
             owner,
@@ -180,7 +185,7 @@ impl Upload {
     }
 }
 
-/// Reports how much of `body` has been read.
+/// Wraps `body` so that the number of bytes read is reported as the job's progress.
 pub(crate) fn with_progress<'a, E: Send + 'a>(
     job: &'a Job,
     step: &'a str,
@@ -194,7 +199,8 @@ pub(crate) fn with_progress<'a, E: Send + 'a>(
     }))
 }
 
-/// Reads on in a body that was not needed, because the request was refused or repeated.
+/// Reads and discards the rest of a request body, up to a limit. The body is left unread when a request is
+/// rejected or is a retry.
 pub async fn drain(mut body: BodyDataStream) {
     let mut drained = 0;
     let drain = async {
@@ -209,7 +215,10 @@ pub async fn drain(mut body: BodyDataStream) {
     let _ = tokio::time::timeout(MAX_DRAIN, drain).await;
 }
 
-/// Stores an image's file and creates its record.
+/// Stores an image's files and creates its record, together with the records of its data disks.
+///
+/// The files are stored first, so a record never refers to a missing file. The lock keeps a concurrent
+/// deletion from removing the files before the record exists.
 pub async fn register<T: Serialize + DeserializeOwned>(
     job: &Job,
     once: &Once<'_>,
@@ -248,6 +257,7 @@ pub async fn register<T: Serialize + DeserializeOwned>(
         tracing::info!(image = %name, ?project, sha256 = record.sha256, bytes = record.size_bytes, "image imported");
         return Ok(answer);
     }
+    // The transaction failed. Remove the files unless another image uses them, and find out what conflicted.
     for image in data_disks.iter().chain([&record]) {
         drop_bytes(files, store, &image.sha256).await?;
     }
@@ -263,7 +273,8 @@ pub async fn register<T: Serialize + DeserializeOwned>(
     }
     if let Some(existing) = existing.filter(|existing| is_repetition(&existing.value, &record)) {
         let answer = view(&existing.value);
-        // If it has changed in this moment, the response was true just before.
+        // A failed guard is ignored: if the image has just changed, the response was still correct when it
+        // was read.
         once.keep(&answer, vec![unchanged(&existing.value.key(), existing.revision)])
             .await?;
         return Ok(answer);
@@ -302,14 +313,16 @@ pub(crate) fn new_record(
     }
 }
 
-/// The uploads are compared too, because another version of `qemu-img` may convert them to other bytes.
+/// Returns whether `new` repeats the import that created `existing`. The uploads are compared too, because
+/// another version of `qemu-img` may convert the same upload to different bytes.
 fn is_repetition(existing: &ImageRecord, new: &ImageRecord) -> bool {
     let same_file = existing.sha256 == new.sha256 && existing.format == new.format;
     let same_upload = new.source.is_some() && existing.source == new.source;
     !existing.deleting && (same_file || same_upload)
 }
 
-/// Checks that a project has room for images of these sizes. Each server can exceed the quota by at most one import.
+/// Checks that the project's quota allows new images of these sizes. Each server can exceed the quota by at
+/// most one import.
 async fn check_quota(
     app: &App,
     project: Option<ProjectId>,
@@ -318,7 +331,7 @@ async fn check_quota(
 ) -> Result<(), ApiError> {
     let Some(project) = project else { return Ok(()) };
     let images = app.store().images_of(project).await?;
-    // Under a name that is taken nothing is added.
+    // If the name is taken, the import adds no image and needs no quota.
     if images.iter().any(|image| image.name == *name) {
         return Ok(());
     }

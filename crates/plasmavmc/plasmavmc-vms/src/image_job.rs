@@ -1,5 +1,5 @@
-//! What the jobs that make an image share. The job stores the image as the response to an idempotency key, and its request waits
-//! for that.
+//! Helpers shared by the jobs that create an image. The job stores its response under an idempotency key, and
+//! the HTTP request waits for the job and then reads that response.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use plasmavmc_client::images::{ImageName, ProjectImage};
@@ -11,7 +11,7 @@ use crate::idempotency::{IdempotencyKey, Once};
 use crate::jobs::{MAX_JOBS, contended, size_text, wait};
 use crate::vm::invalid;
 
-/// The client's key, or a new one.
+/// Returns the client's idempotency key, or generates one if the client sent none.
 pub(crate) fn key(key: &IdempotencyKey) -> String {
     key.0
         .as_deref()
@@ -26,7 +26,8 @@ pub(crate) fn result(image: &ProjectImage) -> String {
     format!("stored image `{}` ({})", image.name, size_text(image.size_bytes))
 }
 
-/// Queues the job, or joins the one of the same request and key, and waits for its image.
+/// Queues the job and waits for its image. If a job with the same request and key exists, waits for that job
+/// instead.
 pub(crate) async fn submit(
     store: &Store,
     once: &Once<'_>,

@@ -1,4 +1,5 @@
-//! Maintenance mode: drains a node and remembers its VMs, which `drain` migrates back afterwards.
+//! Node maintenance mode. Enabling it drains the node and records its VMs, so that `drain` can migrate them
+//! back when it is disabled.
 
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
@@ -46,7 +47,8 @@ pub async fn set(
             .await?;
         let revision = before.as_ref().map_or(0, |before| before.revision);
         let mut info = found.info.value.clone();
-        // Disabling what is not enabled must not lift a cordon that has another reason.
+        // If maintenance mode is already off, disabling it must not uncordon a node that was cordoned for
+        // another reason.
         let record = if enabled || before.is_some() {
             let mut vms = before.map(|before| before.value.vms).unwrap_or_default();
             if enabled {

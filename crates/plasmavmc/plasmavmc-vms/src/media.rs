@@ -24,19 +24,19 @@ use crate::vm::invalid;
 use crate::volume::{new_id, refused};
 use crate::{App, Scope};
 
-/// The name of a data disk's volume or image. The root disk counts as the first.
+/// Returns the name of a data disk's volume or image. Numbering starts at 2, because the root disk is disk 1.
 pub(crate) fn data_disk_name(owner: &str, index: usize) -> String {
     format!("{owner}-disk{}", index + 2)
 }
 
-/// CDs and data disks, as they were read.
+/// The validated CDs and data disks of a VM that is being created.
 #[derive(Debug)]
 pub struct Media {
     cdroms: BTreeMap<u8, ImageUse>,
     disks: Vec<Disk>,
     class: StorageClass,
     pool: Option<String>,
-    /// The images must stay as they are.
+    /// Guards that fail the transaction if one of the images has changed since it was read.
     guard: WriteSet,
 }
 
@@ -48,6 +48,7 @@ struct Disk {
 }
 
 impl Media {
+    /// Validates the request's CDs and data disks and looks up their images.
     pub async fn find(
         app: &App,
         scope: &Scope<'_>,
@@ -146,7 +147,7 @@ impl Media {
         Ok(())
     }
 
-    /// What is used of the quota with the data disks.
+    /// Returns the quota usage after adding the data disks to `used`, or an error if that exceeds the quota.
     pub fn admit(&self, basis: &Basis, used: Usage) -> Result<Usage, OverQuota> {
         let limits = &basis.limits;
         self.disks
@@ -154,7 +155,7 @@ impl Media {
             .try_fold(used, |used, disk| limits.admit_volume(used, 1, disk.size_bytes))
     }
 
-    /// What is asked of the scheduler with them.
+    /// Adds the data disks' requirements to the scheduler's placement request.
     pub fn placement(&self, mut wanted: Placement) -> Placement {
         for disk in &self.disks {
             wanted.features.insert(volume_feature(self.class));
@@ -165,8 +166,8 @@ impl Media {
         wanted
     }
 
-    /// Gives them to the VM and claims their space; what goes into the transaction that creates it. `None` when the node has
-    /// no room.
+    /// Adds the CDs and data disks to the VM and claims their space on its node. Returns the writes for the
+    /// transaction that creates the VM, or `None` if the node lacks the capacity.
     pub fn give(
         &self,
         vm: &mut VmRecord,
@@ -208,7 +209,8 @@ impl Media {
             };
             write_set = write_set.and(born.write_set()?);
         }
-        // The scheduler has found room for these, and the root volume is among them.
+        // The scheduler has already checked the capacity of the named pools. This loop also covers the root
+        // volume.
         for volume in vm.volumes.iter().filter(|volume| volume.pool.is_some()) {
             alloc.set_volume(volume.pool.as_deref(), volume.id, volume.size_bytes);
         }

@@ -1,4 +1,5 @@
-//! The usage of VMs and nodes. Each node's agent measures it and keeps its history; the server stores none of it.
+//! Resource usage metrics of VMs and nodes. Each node's agent measures them and keeps their history; the
+//! server stores none of it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -59,7 +60,7 @@ async fn history(
     Ok(reply.await?.history.unwrap_or_default().into())
 }
 
-/// The current usage of a project's VMs, as OpenMetrics text.
+/// Returns the current usage of a project's VMs as OpenMetrics text.
 pub async fn scrape_project(app: &App, ctx: &OpContext, project: &str) -> Result<String, ApiError> {
     let scope = app.in_project(ctx, "vmc.vm.list", project)?;
     let mut by_node: BTreeMap<Name, Vec<String>> = BTreeMap::new();
@@ -79,7 +80,8 @@ pub async fn scrape_project(app: &App, ctx: &OpContext, project: &str) -> Result
     }
 }
 
-/// The current usage of all nodes, or of one, and of their VMs, as OpenMetrics text.
+/// Returns the current usage of all nodes and their VMs as OpenMetrics text. `only` restricts the result to
+/// one node.
 pub async fn scrape_cluster(app: &App, ctx: &OpContext, only: Option<&str>) -> Result<String, ApiError> {
     let store = app.in_cluster(ctx, "vmc.node.list")?;
     let nodes = match only {
@@ -93,7 +95,8 @@ pub async fn scrape_cluster(app: &App, ctx: &OpContext, only: Option<&str>) -> R
     .await
 }
 
-/// Asks each node for these VMs, or for everything if there are none. A node that fails only lacks its samples.
+/// Requests the counters of the listed VMs from each node; an empty list requests all counters. A node that
+/// fails contributes no samples and is reported as down in `hearth_node_up`.
 async fn scrape(app: &App, wanted: BTreeMap<Name, Vec<String>>) -> Result<String, ApiError> {
     let requests = wanted.into_iter().map(|(node, vm_ids)| {
         let hub = app.hub().clone();

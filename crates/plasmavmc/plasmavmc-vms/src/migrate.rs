@@ -1,4 +1,5 @@
-//! Migrating a VM, live or stopped: to which node, and why not.
+//! Plans live and offline VM migrations: checks that the VM can move, chooses the target node and reserves
+//! capacity on it.
 
 use std::collections::BTreeSet;
 
@@ -35,7 +36,8 @@ use crate::explain::placement_of;
 use crate::vm::{invalid, runs};
 use crate::{Scope, operation};
 
-/// Moves a VM to another node: live if it runs.
+/// Plans a VM's migration to another node. The migration is live if the VM is running. If a matching
+/// migration is already in progress, the response refers to it.
 pub async fn plan(cx: &Context<'_>, before: &VmView, request: &VmMigrate) -> Result<Planned, ApiError> {
     let vm = &before.record.value;
     let wish = request.to.as_deref().map(node_name).transpose()?;
@@ -89,7 +91,7 @@ fn refused(why: impl Into<String>, hint: impl Into<String>) -> ApiError {
     ApiError::new(ErrorKind::FailedPrecondition, why).hint(hint)
 }
 
-/// The VM's node, if the VM can leave it now.
+/// Checks that the VM can be migrated now, and returns its current node.
 async fn can_go(scope: &Scope<'_>, view: &VmView, vm: &str) -> Result<NodeSnapshot, ApiError> {
     let record = &view.record.value;
     let offline = view.is_off() && record.desired != Desired::Deleted;
@@ -114,14 +116,15 @@ async fn can_go(scope: &Scope<'_>, view: &VmView, vm: &str) -> Result<NodeSnapsh
     source.ok_or_else(|| refused(format!("node {} is unknown", record.placed.node), "try again"))
 }
 
-/// The activity that rules a migration out, whatever room other nodes have.
+/// Returns the activity in progress, if any, that rules out a migration regardless of the other nodes'
+/// capacity.
 fn refusal(vm: &VmRecord) -> Option<Busy> {
     vm.activities()
         .into_iter()
         .find(|busy| admit(busy.activity, Activity::Migrate) == Verdict::Refuse)
 }
 
-/// What binds a VM to its node, and what would help.
+/// Returns the reason why the VM is tied to its node, if there is one, and a hint for resolving it.
 fn hindrance(view: &VmView) -> Option<(String, &'static str)> {
     let vm = &view.record.value;
     if let Some(missing) = view.missing_disks().first() {
@@ -156,7 +159,7 @@ fn hindrance(view: &VmView) -> Option<(String, &'static str)> {
     None
 }
 
-/// What the target of a live migration needs to recreate the guest as it runs.
+/// Returns the features that the target of a live migration needs to recreate the running guest.
 fn live_features(view: &VmView, source: &NodeSnapshot) -> BTreeSet<String> {
     let mut features = required_features(&view.effective_settings());
     // A guest that started before its node's KVM probe succeeded is still emulated.
@@ -168,16 +171,17 @@ fn live_features(view: &VmView, source: &NodeSnapshot) -> BTreeSet<String> {
     features
 }
 
-/// Whoever moves VMs.
+/// Plans and starts migrations, both for API requests and for background work.
 pub struct Migrator<'a> {
     pub store: &'a Store,
     pub nodes: &'a NodeCache,
-    /// For people: who has asked for it.
+    /// The name of the requester, which is shown in the operation.
     pub who: &'a str,
 }
 
 impl Migrator<'_> {
-    /// Begins a migration that no request waits for, if `guards` hold. False: the VM is busy, or something has changed.
+    /// Starts a migration on behalf of background work, provided that `guards` hold. Returns `false` if the
+    /// VM is busy or a record has changed concurrently.
     pub async fn begin(
         &self,
         before: &VmView,
@@ -210,6 +214,8 @@ impl Migrator<'_> {
             .await
     }
 
+    /// Chooses the target node and builds the transaction that starts the migration and reserves capacity on
+    /// the target.
     async fn plan(
         &self,
         id: Uuid,
@@ -246,7 +252,7 @@ impl Migrator<'_> {
         let mut begun = operation::begin_with_id(id, self.who, OperationKind::Migrate, &mut vm, now);
         let offline = before.is_off();
         if offline {
-            // Also where the guest has shut itself down.
+            // This also applies if the guest has shut itself down while its desired state is still running.
             begun.goal.desired = Desired::Stopped;
         }
         let epoch = record.next_epoch();
@@ -291,7 +297,7 @@ impl Migrator<'_> {
         })
     }
 
-    /// Reserves an epoch and room on `to` for a copy of each local volume.
+    /// Reserves an epoch and space on node `to` for a copy of each local volume.
     async fn reserve_copies(
         &self,
         vm: &VmRecord,
@@ -327,7 +333,7 @@ impl Migrator<'_> {
         Ok((copies, change))
     }
 
-    /// A node that can take the VM as it is.
+    /// Chooses another node that meets all of the VM's current requirements.
     fn elsewhere(
         &self,
         view: &VmView,
@@ -368,7 +374,7 @@ impl Migrator<'_> {
         found.map_err(|none| no_other_node(&none, wish))
     }
 
-    /// Why a VM does not leave its node now, if anything stands in its way.
+    /// Returns the reason why the VM cannot be migrated now, or `None` if it can.
     pub(crate) async fn obstacle(
         &self,
         view: &VmView,

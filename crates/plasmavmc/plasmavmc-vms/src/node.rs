@@ -1,4 +1,4 @@
-//! Nodes.
+//! API requests on nodes: listing, cordoning, labelling and deletion.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use crate::migrate::Migrator;
 use crate::vm::invalid;
 use crate::{App, wire};
 
-/// A node with what the scheduler may allocate of it.
+/// A node, together with the capacity that the scheduler may allocate on it.
 #[derive(serde::Serialize)]
 pub struct NodeDetails {
     #[serde(flatten)]
@@ -47,7 +47,7 @@ pub async fn get(app: &App, ctx: &OpContext, node: &str) -> Result<NodeDetails, 
     Ok(details(app, &find(store, node).await?))
 }
 
-/// Cordons a node or lifts that, and sets labels over those that its agent says.
+/// Cordons, uncordons or drains a node, and sets labels that override those reported by its agent.
 pub async fn update(
     app: &App,
     ctx: &OpContext,
@@ -58,7 +58,8 @@ pub async fn update(
     let store = app.in_cluster(ctx, "vmc.node.update")?;
     let once = Once::new(store, None, key, "update_node", &(node, change))?;
     once.run(|| async {
-        // `hearth node remove` cordons the node, and refuses if the response shows claims.
+        // `hearth node remove` cordons the node and then fails if the response shows claims, so correct stale
+        // claims first.
         let mut found = match change.schedulable {
             Some(false) => find_reconciled(store, node).await?,
             _ => find(store, node).await?,
@@ -69,7 +70,7 @@ pub async fn update(
         if wanted.draining && change.draining.is_some() {
             wanted.schedulable = false;
         } else if wanted.schedulable {
-            // What comes must not be sent away again.
+            // A schedulable node must not drain, or newly placed VMs would be migrated away again.
             wanted.draining = false;
         }
         let mut labels: BTreeMap<String, String> = wanted.own_labels.clone().into();
@@ -104,7 +105,8 @@ pub async fn update(
     .await
 }
 
-/// Forgets a node that is down and empty, with its cordon and labels: an agent of that name is a new node then.
+/// Deletes a node that is down and empty, including its cordon and labels. An agent that later joins under
+/// the same name is a new node.
 pub async fn delete(app: &App, ctx: &OpContext, node: &str, key: &IdempotencyKey) -> Result<(), ApiError> {
     let store = app.in_cluster(ctx, "vmc.node.update")?;
     let once = Once::new(store, None, key, "delete_node", &node)?;
@@ -128,7 +130,7 @@ pub async fn delete(app: &App, ctx: &OpContext, node: &str, key: &IdempotencyKey
     .await
 }
 
-/// The VMs of a node, and why those stay that cannot leave it.
+/// Lists the VMs on a node. For each VM that cannot be migrated away, the response gives the reason.
 pub async fn vms(app: &App, ctx: &OpContext, node: &str) -> Result<NodeVmList, ApiError> {
     let store = app.in_cluster(ctx, "vmc.node.list")?;
     let source = find(store, node).await?;
@@ -157,9 +159,10 @@ pub async fn vms(app: &App, ctx: &OpContext, node: &str) -> Result<NodeVmList, A
     Ok(NodeVmList { items })
 }
 
+/// Looks up a node after correcting its volume claims.
 async fn find_reconciled(store: &Store, node: &str) -> Result<NodeSnapshot, ApiError> {
     let name = find(store, node).await?.name;
-    // Another VM's unreadable record must not prevent a cordon.
+    // Only log the error: one unreadable VM record must not prevent cordoning the node.
     if let Err(error) = store.reconcile_volume_claims(&name).await {
         tracing::warn!(%node, %error, "cannot correct the node's volume claims");
     }

@@ -1,4 +1,4 @@
-//! Operations: what became of a request to a VM.
+//! Creates operation records, which track the progress and result of a request on a VM or volume.
 
 use hearth_types::{Name, ProjectId, VmId};
 use plasmavmc_core::{Desired, Goal, OperationKind, OperationState, VolumeGoal};
@@ -9,7 +9,7 @@ use uuid::Uuid;
 
 use crate::change::Context;
 
-/// A new operation, as the last one of its VM. Its goal is the VM's desired state.
+/// Creates an operation and records it as the VM's latest one. Its goal is the VM's current desired state.
 pub fn begin(who: &str, kind: OperationKind, vm: &mut VmRecord, now_ms: i64) -> OperationRecord {
     begin_with_id(Uuid::now_v7(), who, kind, vm, now_ms)
 }
@@ -34,7 +34,8 @@ pub fn begin_with_id(
     }
 }
 
-/// A new operation, as the last one of its volume. `vm` is the one that it is attached to or detached from.
+/// Creates an operation and records it as the volume's latest one. `vm` is the VM that the volume is being
+/// attached to or detached from.
 pub(crate) fn begin_on_volume(
     cx: &Context<'_>,
     kind: OperationKind,
@@ -54,6 +55,7 @@ pub(crate) fn begin_on_volume(
     }
 }
 
+/// Creates a pending operation with a placeholder goal.
 pub fn accepted(
     id: Uuid,
     who: &str,

@@ -1,4 +1,4 @@
-//! Reading the operations of a project or, without one, those of the cluster.
+//! Reads and lists the operations of a project, or those of the cluster if no project is given.
 
 use hearth_api::Pagination;
 use hearth_service::error::{ApiError, ErrorKind};
@@ -27,6 +27,7 @@ fn scope<'a>(
     }
 }
 
+/// Cluster backup operations are visible only to callers that may list cluster backups.
 fn is_visible(app: &App, ctx: &OpContext, operation: &OperationRecord) -> bool {
     !operation.kind_name().starts_with("cluster_") || app.in_cluster(ctx, "cluster.backup.list").is_ok()
 }
@@ -62,7 +63,7 @@ pub async fn get(app: &App, ctx: &OpContext, project: Option<&str>, id: &str) ->
     Ok(wire::operation(&operation, &scope.project.name))
 }
 
-/// An operation in a list.
+/// An entry of an operation list, with whether the caller may cancel it.
 #[derive(serde::Serialize)]
 pub struct ListedOperation {
     #[serde(flatten)]

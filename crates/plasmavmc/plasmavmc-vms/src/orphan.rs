@@ -1,5 +1,5 @@
-//! Orphans: VMs and volumes that exist on a node but in no project. They may be any tenant's, so only administrators of the whole
-//! cluster see them.
+//! Lists, adopts and deletes orphans: VMs and volumes that exist on a node but in no project. An orphan may
+//! belong to any tenant, so only cluster administrators can see it.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
@@ -19,7 +19,8 @@ const ACTION: &str = "vmc.node.update";
 
 pub async fn list(app: &App, ctx: &OpContext) -> Result<OrphanList, ApiError> {
     let store = app.in_cluster(ctx, ACTION)?;
-    // Read first: a node that is not awaited has its orphans recorded.
+    // Read the awaited nodes first. Any node that is not among them has already had its orphans recorded, so
+    // the lists below include them.
     let awaited_nodes = store.awaited_nodes().await?;
     let vms = store.orphan_vms().await?;
     let volumes = store.orphan_volumes().await?;
@@ -122,7 +123,8 @@ pub async fn delete(app: &App, ctx: &OpContext, id: &str, key: &IdempotencyKey) 
     .await
 }
 
-/// An orphan that can be adopted or deleted by itself.
+/// Looks up an orphan. Fails for a volume that is attached to an orphaned VM, because it cannot be adopted or
+/// deleted on its own.
 async fn find(app: &App, store: &Store, id: &str) -> Result<Found, ApiError> {
     let missing = || {
         ApiError::new(ErrorKind::NotFound, format!("orphan `{id}` not found"))
@@ -150,7 +152,8 @@ async fn find(app: &App, store: &Store, id: &str) -> Result<Found, ApiError> {
         .ok_or_else(missing)
 }
 
-/// The project that was asked for, or else the very one that a VM was in: a newer project of the same name is another tenant.
+/// Returns the project to adopt into: the requested one, or else the VM's former project. That is looked up
+/// by id, because a newer project of the same name may belong to another tenant.
 fn target(app: &App, orphan: &Found, request: &OrphanAdopt) -> Result<String, ApiError> {
     let why = match (&request.project, orphan) {
         (Some(project), _) => return Ok(project.clone()),

@@ -1,4 +1,5 @@
-//! The differences between what a VM should have and what its guest runs with.
+//! Pending changes: the differences between a VM's desired configuration and the one that its guest is
+//! running with.
 
 use std::collections::BTreeSet;
 
@@ -29,7 +30,7 @@ pub fn changes(view: &VmView) -> Vec<PendingChange> {
         compare("disk_bytes", current.disk_bytes.into(), desired.disk_bytes.into());
     }
     compare("name", running.name.as_str().into(), vm.name.as_str().into());
-    // Keys and user data are never returned, so only their revision is shown.
+    // The API never returns SSH keys or user data, so compare only their revision.
     let revision = vm.updates.guest_data_revision;
     compare("guest_data", running.guest_data_revision.into(), revision.into());
     compare("ha", vm.is_movable().into(), vm.ha.into());
@@ -43,6 +44,7 @@ pub fn changes(view: &VmView) -> Vec<PendingChange> {
     pending
 }
 
+/// Calls `compare` for every leaf field of two JSON objects, with the field's dotted path.
 fn compare_objects(
     path: &str,
     current: &Map<String, Value>,

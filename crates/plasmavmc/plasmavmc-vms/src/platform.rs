@@ -1,4 +1,4 @@
-//! CPU models and machine types: the settings of a VM, and what the nodes offer.
+//! CPU models and machine types: validates a VM's settings and matches them against what the nodes support.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::OpContext;
@@ -14,18 +14,20 @@ use plasmavmc_store::vm::VmView;
 use crate::vm::invalid;
 use crate::{App, node};
 
-/// Names that are replaced by what all nodes have in common when they are set.
+/// Aliases for a CPU model and a machine type. When set, each is replaced with a concrete name that all nodes
+/// support.
 const BASELINE: &str = "baseline";
 const LATEST: &str = "latest";
 const MAX_NAME_BYTES: usize = 64;
 
-/// The nodes that can run QEMU and say so. Those that are down count, since they may come back.
+/// Returns the host capabilities of the nodes that have reported a QEMU version. Nodes that are down are
+/// included, because they may come back.
 fn hosts(nodes: &[NodeSnapshot]) -> Vec<&Host> {
     let reported = nodes.iter().filter_map(|node| node.info.value.host.as_ref());
     reported.filter(|host| !host.qemu_version.is_empty()).collect()
 }
 
-/// Checks the form of the names. Whether a node has them is the scheduler's question.
+/// Checks the syntax of the CPU model and machine type. The scheduler checks whether a node supports them.
 pub(crate) fn validate(settings: &VmSettings, hypervisor: &Hypervisor) -> Result<(), ApiError> {
     let kind = hypervisor.as_str();
     let names = [
@@ -56,7 +58,8 @@ pub(crate) fn validate(settings: &VmSettings, hypervisor: &Hypervisor) -> Result
     Ok(())
 }
 
-/// The request for a new VM, with the cluster's default CPU model and without `baseline` and `latest`.
+/// Returns the creation request with the cluster's default CPU model applied and the `baseline` and `latest`
+/// aliases resolved.
 pub async fn resolved(app: &App, store: &Store, request: &VmConfig) -> Result<VmConfig, ApiError> {
     let mut request = request.clone();
     if request.settings.cpu_model.is_none() && matches!(request.hypervisor.as_str(), "" | "kvm") {
@@ -69,7 +72,8 @@ pub async fn resolved(app: &App, store: &Store, request: &VmConfig) -> Result<Vm
     Ok(request)
 }
 
-/// Replaces `baseline` and `latest`, so that the VM keeps its hardware when nodes come and go.
+/// Replaces the `baseline` and `latest` aliases with concrete names, so that the VM's hardware does not
+/// change when nodes are added or removed.
 pub async fn resolve(store: &Store, settings: &mut VmSettings) -> Result<(), ApiError> {
     let wants_baseline = settings.cpu_model.as_deref() == Some(BASELINE);
     let wants_latest = settings.machine_type.as_deref() == Some(LATEST);
@@ -96,20 +100,21 @@ pub async fn resolve(store: &Store, settings: &mut VmSettings) -> Result<(), Api
     Ok(())
 }
 
-/// What a node needs to boot a new VM with these settings.
+/// Returns what a node must support to boot a new VM with these settings.
 pub(crate) fn to_create(settings: &VmSettings) -> Requirement {
     Requirement::to_boot(settings.cpu_model.as_deref(), settings.machine_type.as_deref())
 }
 
-/// What a node needs to boot the VM.
+/// Returns what a node must support to boot the VM.
 pub(crate) fn to_boot(vm: &VmRecord) -> Requirement {
     Requirement::to_boot(vm.settings.cpu_model.as_deref(), machine_type(vm))
 }
 
-/// What a node needs to take over the running VM.
+/// Returns what a node must support to receive the running VM in a live migration.
 pub(crate) fn to_migrate(view: &VmView, source: &NodeSnapshot) -> Requirement {
     let node = &source.info.value;
-    // A guest that started before its node's KVM probe succeeded does not see the node's CPU.
+    // A guest that started before its node's KVM probe succeeded is emulated, and does not depend on the
+    // node's CPU.
     let sees_cpu = view
         .seen()
         .is_none_or(|seen| seen.accelerator.is_empty() || seen.accelerator == node.accelerator);
@@ -120,7 +125,7 @@ pub(crate) fn to_migrate(view: &VmView, source: &NodeSnapshot) -> Requirement {
     }
 }
 
-/// Refuses a change to a CPU model or machine type with which the VM would not start again on its node.
+/// Rejects a change of the CPU model or machine type if the VM could no longer start on its node.
 pub(crate) fn check_change(before: &VmRecord, after: &VmRecord, node: &NodeSnapshot) -> Result<(), ApiError> {
     let needed = to_boot(after);
     let mismatches = needed.mismatches(node.info.value.host.as_ref());
@@ -146,7 +151,7 @@ fn running(view: &VmView) -> Option<&Running> {
     view.seen()?.platform.as_ref()
 }
 
-/// The VM's platform as the API shows it.
+/// Returns the VM's platform for the API response.
 pub fn of_vm(view: &VmView) -> VmPlatform {
     let mut shown = VmPlatform::default();
     shown.machine_type = machine_type(&view.record.value).unwrap_or_default().to_owned();
@@ -159,7 +164,7 @@ pub fn of_vm(view: &VmView) -> VmPlatform {
     shown
 }
 
-/// What a node offers, and what it has in common with the others.
+/// Returns a node's host capabilities, and the CPU models that all nodes support.
 pub async fn of_node(app: &App, ctx: &OpContext, name: &str) -> Result<NodeHost, ApiError> {
     let store = app.in_cluster(ctx, "vmc.node.list")?;
     let info = node::find(store, name).await?.info.value;

@@ -17,7 +17,7 @@ use crate::{App, node};
 
 const USAGE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The pool of a request; `None` for the default one.
+/// Validates the pool name of a request. Returns `None` for the default pool.
 pub fn parse(pool: Option<&str>, class: StorageClass) -> Result<Option<String>, ApiError> {
     let Some(pool) = pool else { return Ok(None) };
     if class.is_shared() {
@@ -32,7 +32,7 @@ pub fn parse(pool: Option<&str>, class: StorageClass) -> Result<Option<String>, 
     Ok((name.as_str() != DEFAULT_POOL).then(|| name.into()))
 }
 
-/// Asks the scheduler for room in a pool.
+/// Adds `bytes` of space in a pool to a placement request.
 pub(crate) fn require(wanted: &mut Placement, pool: Option<&str>, bytes: u64) {
     match pool {
         Some(pool) => *wanted.pools.entry(pool.to_owned()).or_default() += bytes,
@@ -40,7 +40,8 @@ pub(crate) fn require(wanted: &mut Placement, pool: Option<&str>, bytes: u64) {
     }
 }
 
-/// Adds a disk to `alloc`, the claims on `node`.
+/// Claims space for a disk in `alloc`, the allocations of `node`. `disk` is the pool, the volume id and the
+/// size in bytes.
 pub(crate) fn claim(
     app: &App,
     node: &NodeSnapshot,
@@ -64,7 +65,8 @@ pub(crate) fn claim(
     Err(error.hint("choose other storage, request less or delete unused resources; `hearth node pools` shows free capacity"))
 }
 
-/// Real use is measured now, so a node that is down shows only its allocation.
+/// Lists a node's pools. Actual usage is requested from the agent, so only the allocation is shown for a node
+/// that is down.
 pub async fn list(app: &App, ctx: &OpContext, name: &str) -> Result<StoragePoolList, ApiError> {
     let node = node::find(app.in_cluster(ctx, "vmc.node.list")?, name).await?;
     let info = &node.info.value;

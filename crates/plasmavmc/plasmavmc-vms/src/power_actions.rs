@@ -32,9 +32,9 @@ pub enum PowerAction {
     Pause,
     Resume,
     Reset,
-    /// Restarts the guest in a new process, and so with its pending changes.
+    /// Restarts the guest in a new process, which applies its pending changes.
     Reboot(VmReboot),
-    /// Boots from another image, or without one from the root disk again.
+    /// Boots from a rescue image, or from the root disk again if `None`.
     Rescue(Option<VmRescue>),
     Delete {
         purge: bool,
@@ -84,7 +84,8 @@ pub async fn plan(cx: &Context<'_>, before: &VmView, action: &PowerAction) -> Re
     cx.rewrite(activity, begun, before, after, extra)
 }
 
-/// Takes back the vCPUs and memory that a stopped VM has released.
+/// Claims the vCPUs and memory again that the VM released when it was stopped. Fails if its node lacks the
+/// capacity.
 pub async fn claim_for_start(app: &App, vm: &VmRecord) -> Result<WriteSet, ApiError> {
     let mut change = WriteSet::default();
     let Some(node) = app.store().node(&vm.placed.node).await? else {
@@ -117,7 +118,7 @@ pub async fn claim_for_start(app: &App, vm: &VmRecord) -> Result<WriteSet, ApiEr
     Ok(change)
 }
 
-/// `None` if the VM's desired state is already the requested one.
+/// Validates the action and returns the VM's new desired state, or `None` if that would not change.
 async fn desired_state<'i>(
     cx: &Context<'_>,
     view: &VmView,
@@ -195,7 +196,8 @@ async fn desired_state<'i>(
             if *purge && record.disks.trash_item.is_some() {
                 return Err(crate::trash::already_deleting(&record.name));
             }
-            // A VM that its node no longer has, or an unfinished clone, has nothing to keep.
+            // There is nothing to keep in the trash if the node has lost the VM, or if the VM is an
+            // unfinished clone.
             let is_empty = (view.phase() == Phase::Gone && record.boot_volume().is_none())
                 || record.snapshots.clone_source.is_some();
             let trash_item = cx.app.config().trash_item(*purge || is_empty);
@@ -213,7 +215,8 @@ async fn desired_state<'i>(
     })
 }
 
-/// A repeated request gets the open operation. Any other gets one that ends once the VM is in its desired state.
+/// Plans a request that does not change the desired state. If an equivalent operation is open, the response
+/// refers to it. Otherwise a new operation is created, which ends once the VM is in its desired state.
 async fn plan_unchanged(
     cx: &Context<'_>,
     before: &VmView,
@@ -246,7 +249,8 @@ async fn plan_unchanged(
     if let Some(seen) = before.seen() {
         begun = begun.after(old, seen, now_ms());
     }
-    // No further report may come, so the one that it was judged by must still be the last.
+    // The node may never report again, so the operation was evaluated against the latest report. The guard
+    // ensures that this report is still the latest.
     let observed = unchanged(
         &keys::observed(old.id),
         before.observed.as_ref().map_or(0, |seen| seen.revision),
@@ -256,7 +260,7 @@ async fn plan_unchanged(
         writes: vec![encode(&keys::vm(old.project_id, old.id), &after)?],
     };
     let response = cx.show(before, &after);
-    // It is no reason to abort a migration.
+    // A request that changes nothing must not abort a migration or disk move.
     let is_inert = old.migration.is_some() || old.disks.moving.is_some() || kind == OperationKind::Unrescue;
     Ok(Planned {
         activity: if is_inert { Activity::Metadata } else { activity },
@@ -267,7 +271,7 @@ async fn plan_unchanged(
     })
 }
 
-/// Presses the reset button.
+/// Hard-resets the VM, like the reset button of a physical machine.
 pub async fn reset(
     app: &App,
     ctx: &OpContext,
@@ -287,7 +291,7 @@ fn stop_timeout(timeout_s: Option<u32>, of_vm: &VmSettings) -> Result<u32, ApiEr
     Ok(timeout_s)
 }
 
-/// Refuses what is off, or has switched itself off.
+/// Fails if the VM is stopped or its guest has powered off.
 fn is_on(view: &VmView, vm: &str) -> Result<(), ApiError> {
     let off = matches!(view.phase(), Phase::Stopped | Phase::Gone);
     if view.record.value.desired == Desired::Stopped || (view.record.value.desired == Desired::Running && off)

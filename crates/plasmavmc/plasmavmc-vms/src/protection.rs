@@ -13,7 +13,8 @@ use crate::idempotency::IdempotencyKey;
 use crate::jobs::precondition;
 use crate::{App, volume};
 
-/// It does not queue like other changes, so that it also stops a deletion that is still waiting.
+/// Turns a volume's deletion protection on or off. Unlike other changes, this is never queued, so it also
+/// blocks a deletion that is still in the queue.
 pub async fn update(
     app: &App,
     ctx: &OpContext,
@@ -46,7 +47,7 @@ pub async fn update(
     .await
 }
 
-/// Refuses to delete or overwrite a protected volume.
+/// Fails if the volume is protected from being deleted or overwritten.
 pub fn check_volume(record: &VolumeRecord) -> Result<(), ApiError> {
     if !record.volume.protected {
         return Ok(());
@@ -59,7 +60,8 @@ pub fn check_volume(record: &VolumeRecord) -> Result<(), ApiError> {
     )
 }
 
-/// [`check_volume`] for some volumes of a VM. The guards hold while those stay as they are.
+/// Applies [`check_volume`] to the VM's volumes that match `is_affected`. Returns guards that fail if one of
+/// them changes, such as by becoming protected, before the commit.
 pub async fn check_volumes_of(
     store: &Store,
     vm: &VmRecord,
@@ -82,7 +84,7 @@ pub async fn check_volumes_of(
     Ok(checked)
 }
 
-/// Protects some volumes of a VM.
+/// Returns the writes that turn on deletion protection for the VM's volumes that match `is_affected`.
 pub async fn protect_volumes_of(
     store: &Store,
     vm: &VmRecord,

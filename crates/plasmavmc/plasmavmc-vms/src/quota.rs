@@ -1,29 +1,30 @@
-//! Quotas: what a project may take, and what it takes.
+//! Project quotas: reads and sets the limits, and reports the usage.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use iam_client::OpContext;
-use plasmavmc_client::types::{Quota as Shown, QuotaLimits};
+use plasmavmc_client::types::{Quota as QuotaResponse, QuotaLimits};
 use plasmavmc_core::Quota;
 use plasmavmc_store::records::QuotaRecord;
 
 use crate::App;
 use crate::idempotency::{IdempotencyKey, Once};
 
-pub async fn get(app: &App, ctx: &OpContext, project: &str) -> Result<Shown, ApiError> {
+pub async fn get(app: &App, ctx: &OpContext, project: &str) -> Result<QuotaResponse, ApiError> {
     let scope = app.in_project(ctx, "vmc.quota.get", project)?;
     let quota = scope.store.quota(scope.project.id).await?;
     Ok(shown(&scope.project.name, &quota))
 }
 
-/// Sets all limits: one that is left out follows the default quota. A project cannot set its own.
+/// Replaces all limits of a project; an omitted limit follows the default quota. This needs a cluster-wide
+/// permission, so a project cannot change its own quota.
 pub async fn set(
     app: &App,
     ctx: &OpContext,
     project: &str,
     limits: QuotaLimits,
     key: &IdempotencyKey,
-) -> Result<Shown, ApiError> {
+) -> Result<QuotaResponse, ApiError> {
     let store = app.in_cluster(ctx, "vmc.quota.set")?;
     let missing = || {
         ApiError::new(ErrorKind::NotFound, format!("project `{project}` not found"))
@@ -55,8 +56,8 @@ pub async fn set(
     .await
 }
 
-fn shown(project: &Name, quota: &QuotaRecord) -> Shown {
-    Shown {
+fn shown(project: &Name, quota: &QuotaRecord) -> QuotaResponse {
+    QuotaResponse {
         project: project.clone(),
         limits: QuotaLimits {
             vms: quota.limits.vms,

@@ -1,4 +1,5 @@
-//! The reconciler, a task of the leader: it repairs records that disagree. Requests and sessions never wait for it.
+//! The reconciler, a background task on the leader that repairs inconsistent records and deletes expired
+//! ones. Requests and agent sessions never wait for it.
 
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use plasmavmc_store::time::now_ms;
 use crate::App;
 use crate::trim::Trimmer;
 
-/// How long a node may take to report anything about a VM before it is told again.
+/// How long a node may go without reporting on a VM before it is notified of the VM again.
 const STUCK_MS: i64 = 60_000;
 
 pub fn task(app: &App, term: &Term) -> BackgroundTask {

@@ -1,4 +1,4 @@
-//! Requests on the replication of a VM, and where a replicated VM fails over to.
+//! Requests that configure and trigger a VM's disk replication, and failover of a VM to its replica.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, VolumeId};
@@ -103,7 +103,7 @@ pub async fn plan(
             change.writes.push(replication.delete()?);
             check_dispensable(before)?;
             after.disks.replication = None;
-            // HA would otherwise restart it from its image.
+            // Without a replica, HA would restart the VM from its image, without its data.
             if old.ha && old.replica_claims().next().is_some() {
                 after = crate::volume::vm_with(&after, |vm| {
                     vm.ha = false;
@@ -124,8 +124,9 @@ pub async fn plan(
     cx.rewrite(Activity::Metadata, begun, before, after, change)
 }
 
-/// Refuses a request after which a replica that may be the only copy would be overwritten or deleted. The trash cannot keep
-/// what the VM's own node has lost.
+/// Fails if the VM's replica may be the only copy of its disks. Call this before a change that overwrites or
+/// deletes the replica. The trash is no safeguard here, because it cannot keep disks that the VM's own node
+/// has lost.
 pub fn check_dispensable(view: &VmView) -> Result<(), ApiError> {
     let vm = &view.record.value;
     let Some(replica) = vm.bootable_replica() else {
@@ -150,7 +151,7 @@ pub fn check_dispensable(view: &VmView) -> Result<(), ApiError> {
     )))
 }
 
-/// [`check_dispensable`], if the replica has this volume.
+/// Applies [`check_dispensable`] if the replica includes this volume.
 pub(crate) fn check_volume_dispensable(view: &VmView, id: VolumeId) -> Result<(), ApiError> {
     let vm = &view.record.value;
     let volume = vm.local_volumes().find(|volume| volume.id == id);
@@ -160,7 +161,8 @@ pub(crate) fn check_volume_dispensable(view: &VmView, id: VolumeId) -> Result<()
     }
 }
 
-/// Refuses a disk that would make every run of the VM's replication fail.
+/// Rejects a disk in a pool that the replica's node does not have, because every replication run would then
+/// fail.
 pub(crate) async fn check_pool(
     store: &plasmavmc_store::Store,
     vm: &VmRecord,
@@ -179,7 +181,7 @@ pub(crate) async fn check_pool(
     Ok(())
 }
 
-/// What a node needs in order to run the VM from a replica, apart from disk space.
+/// Returns the requirements for running the VM from a replica, except for disk space.
 fn placement(vm: &VmRecord) -> Placement {
     Placement {
         resources: Resources {
@@ -192,6 +194,8 @@ fn placement(vm: &VmRecord) -> Placement {
     }
 }
 
+/// Changes the replication interval, or places a new replica and claims its space. A replica on another node
+/// is deleted.
 async fn set(
     cx: &Context<'_>,
     before: &VmView,
@@ -237,7 +241,7 @@ async fn set(
         );
     }
     check_dispensable(before)?;
-    // CPUs and memory are needed only at a failover.
+    // vCPUs and memory are needed only at failover, so the replica requests only disk space.
     let mut wanted = Placement {
         resources: Resources::default(),
         ..placement(vm)
@@ -268,7 +272,7 @@ async fn set(
     Ok(change)
 }
 
-/// The replica's node, and its claims once it runs the VM.
+/// Checks that the replica's node can run the VM. Returns that node and its allocations after the failover.
 pub(crate) fn failover_target(
     nodes: &NodeCache,
     vm: &VmRecord,
@@ -283,7 +287,7 @@ pub(crate) fn failover_target(
             .alloc
             .set_volume(pool, id, if id.as_uuid() == vm.id.as_uuid() { 0 } else { bytes });
     }
-    // The disks are there already.
+    // The disks are already on the node, so do not check its free space.
     decision.room.node.disk_bytes = u64::MAX;
     claims.alloc.release(vm.id);
     claims
@@ -293,7 +297,9 @@ pub(crate) fn failover_target(
     Ok((node, claims))
 }
 
-/// Needs no fence: if the old guest still runs, it shares no disk with the new one.
+/// Plans a manual failover to the replica. No fencing is needed: even if the old guest is still running, it
+/// shares no disk with the new one. The failover is therefore rejected if the guest may still write to a
+/// shared volume.
 #[hearth_service::boxed]
 async fn fail_over(cx: &Context<'_>, before: &VmView) -> Result<Planned, ApiError> {
     let store = cx.scope.store;

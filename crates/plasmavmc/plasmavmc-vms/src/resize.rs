@@ -1,4 +1,4 @@
-//! Validates a VM's room for growth. Charges a VM's new size to its project's quota and to its node.
+//! Validates a VM's hot-plug limits, and charges a resized VM to its project's quota and its node.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use plasmavmc_client::settings::VmSettings;
@@ -11,10 +11,11 @@ use plasmavmc_store::{encode, keys, unchanged};
 use crate::vm::invalid;
 use crate::{App, Scope, volume};
 
-/// With the address space that QEMU reserves beside it, this fits its default of 40 address bits.
+/// Together with the address space that QEMU reserves, this fits into QEMU's default of 40 physical address
+/// bits.
 const MAX_HOTPLUG_MEMORY_BYTES: u64 = 512 << 30;
 
-/// Checks the limits of hot-plug. One that is below the VM's size is valid, and leaves no room.
+/// Validates the hot-plug limits. A limit below the VM's current size is valid and allows no growth.
 pub(crate) fn validate_limits(settings: &VmSettings, vm: &VmRequest) -> Result<(), ApiError> {
     let vcpus = settings.max_vcpus;
     let memory = settings.max_memory_bytes;
@@ -39,7 +40,8 @@ pub(crate) fn validate_limits(settings: &VmSettings, vm: &VmRequest) -> Result<(
     Ok(())
 }
 
-/// What goes into the transaction that replaces `before` with `after`.
+/// Returns the quota and node allocation updates for resizing a VM from `before` to `after`. Fails if either
+/// lacks the capacity.
 pub(crate) async fn charge(
     app: &App,
     scope: &Scope<'_>,
@@ -84,7 +86,7 @@ pub(crate) async fn charge(
     Ok(charges.write_set(before)?.and(volume))
 }
 
-/// Brings the record of a root volume to the size that the VM's record has for it.
+/// Grows the root volume's record to the size in the VM's record, and charges the difference to the quota.
 async fn grow_root_volume(
     scope: &Scope<'_>,
     vm: &VmRecord,

@@ -1,5 +1,5 @@
-//! What a new VM boots from: a disk on its node or a shared volume of its own, either made from an image or empty; or an
-//! existing volume.
+//! The root disk of a new VM. It is an overlay on the VM's node, a new volume that the VM owns, or an
+//! existing volume. The first two are created either from an image or empty.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use plasmavmc_client::settings::VmConfig;
@@ -21,25 +21,25 @@ use crate::cdrom::usable_disk;
 use crate::vm::invalid;
 use crate::volume::{find, new_id, refused};
 
-/// What a VM is to boot from, as it was read.
+/// The validated root disk of a VM that is being created.
 #[derive(Debug)]
 pub struct Root {
-    /// `None`: the disk begins empty.
+    /// `None` if the disk starts empty.
     pub image: Option<ImageUse>,
-    /// The least that the disk has.
+    /// Minimum size of the disk.
     pub least_bytes: u64,
-    /// The image must stay as it is.
+    /// A guard that fails the transaction if the image has changed since it was read.
     guard: WriteSet,
     kind: Kind,
 }
 
 #[derive(Debug)]
 enum Kind {
-    /// An overlay on its node.
+    /// An overlay file on the VM's node.
     Overlay,
-    /// A volume of its own, and the named pool of a local one.
+    /// A new volume that the VM owns, with its class and, for a local volume, its pool.
     Own(StorageClass, Option<String>),
-    /// A volume that is there.
+    /// An existing volume.
     Volume(Box<Stored<VolumeRecord>>),
 }
 
@@ -126,7 +126,7 @@ impl Root {
         }
     }
 
-    /// What is asked of the scheduler with it.
+    /// Adds the root disk's requirements to the scheduler's placement request.
     pub fn placement(&self, mut wanted: Placement) -> Placement {
         if let Kind::Own(_, Some(pool)) = &self.kind {
             wanted
@@ -143,7 +143,8 @@ impl Root {
         wanted
     }
 
-    /// What the VM takes of its node and of the quota beside volumes.
+    /// Returns the resources that are charged to the VM itself. A root volume is charged separately, so its
+    /// size is left out.
     pub fn resources(&self, asked: Resources) -> Resources {
         match self.class() {
             None => asked,
@@ -154,7 +155,8 @@ impl Root {
         }
     }
 
-    /// What is used of the quota with its volume, if that is a new one.
+    /// Returns the quota usage after adding a new root volume to `used`, or an error if that exceeds the
+    /// quota.
     pub fn admit(&self, basis: &Basis, used: Usage, disk_bytes: u64) -> Result<Usage, OverQuota> {
         match &self.kind {
             Kind::Own(..) => basis.limits.admit_volume(used, 1, whole_mib(disk_bytes)),
@@ -162,7 +164,8 @@ impl Root {
         }
     }
 
-    /// Gives the VM its volume; what goes into the transaction that creates the VM.
+    /// Attaches the root volume, if any, to the VM. Returns the guards and writes for the transaction that
+    /// creates the VM.
     pub fn give(&self, vm: &mut VmRecord, disk_bytes: u64) -> Result<WriteSet, ApiError> {
         let node = vm.placed.node.as_str();
         let (before, volume) = match &self.kind {
@@ -217,7 +220,8 @@ impl Root {
         Ok(self.guard.clone().and(born.write_set()?))
     }
 
-    /// Refuses what a volume cannot be for, and what stands in the way of a new one.
+    /// Checks that the VM's hypervisor can boot from a volume, and that a new root volume has a valid size
+    /// and a free name.
     pub async fn look(&self, scope: &Scope<'_>, valid: &VmRequest) -> Result<(), ApiError> {
         let vm = &valid.name;
         if self.class().is_some() && valid.hypervisor != Hypervisor::KVM {
@@ -249,7 +253,7 @@ impl Root {
     }
 }
 
-/// Volumes have whole MiB.
+/// Rounds a size up to whole MiB, as volumes require.
 const fn whole_mib(bytes: u64) -> u64 {
     bytes.div_ceil(1 << 20) << 20
 }

@@ -11,7 +11,7 @@ const MAX_DESCRIPTION_BYTES: usize = 8 << 10;
 const MAX_START_ORDER: u32 = 9999;
 const MAX_START_DELAY_S: u32 = 3600;
 
-/// Checks the settings against the rest of the VM.
+/// Validates the settings, both on their own and against the VM's hypervisor and size.
 pub(crate) fn validate(settings: &VmSettings, vm: &VmRequest) -> Result<(), ApiError> {
     crate::hardware::validate(settings, vm)?;
     crate::resize::validate_limits(settings, vm)?;
@@ -44,12 +44,12 @@ pub(crate) fn check_description(text: &str) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// The seconds that a guest gets to shut down, unless the request has its own.
+/// Returns the seconds that a guest gets to shut down when the request specifies no timeout.
 pub(crate) fn shutdown_timeout_s(settings: &VmSettings) -> u32 {
     settings.shutdown_timeout_s.unwrap_or(DEFAULT_STOP_TIMEOUT_S)
 }
 
-/// Refuses to delete or overwrite a protected VM.
+/// Fails if the VM is protected from being deleted or overwritten.
 pub fn check_unprotected(vm: &VmRecord) -> Result<(), ApiError> {
     if !vm.settings.deletion_protection {
         return Ok(());

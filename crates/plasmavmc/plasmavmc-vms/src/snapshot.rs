@@ -1,4 +1,5 @@
-//! Snapshots of a VM: create, read, roll back, delete. Each request is one transaction; the VM's node does the rest.
+//! VM snapshots: creation, listing, rollback and deletion. Each request commits one transaction, and the VM's
+//! node then does the disk work.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
@@ -23,7 +24,7 @@ use crate::change::{Context, Planned};
 use crate::vm::{find, invalid};
 use crate::{App, identity, update};
 
-/// Most snapshots of one VM. Each adds a layer that reads may have to pass.
+/// Maximum number of snapshots per VM. Each adds a layer that reads may have to traverse.
 pub const MAX_SNAPSHOTS: usize = 32;
 const MAX_DESCRIPTION_CHARS: usize = 1024;
 
@@ -49,7 +50,7 @@ fn entry<'a>(vm: &'a VmRecord, name: &str) -> Result<&'a SnapshotEntry, ApiError
     })
 }
 
-/// A snapshot that can be rolled back to or cloned.
+/// Looks up a snapshot, and fails unless it is ready for a rollback or clone.
 pub fn ready<'a>(vm: &'a VmRecord, name: &str) -> Result<&'a SnapshotEntry, ApiError> {
     let entry = entry(vm, name)?;
     if entry.state == State::Ready {
@@ -62,7 +63,7 @@ pub fn ready<'a>(vm: &'a VmRecord, name: &str) -> Result<&'a SnapshotEntry, ApiE
     ))
 }
 
-/// Refuses a VM whose node cannot work on its disks now.
+/// Fails unless the VM's hypervisor supports snapshots and its node is reachable.
 pub(crate) fn check_capable(view: &VmView) -> Result<(), ApiError> {
     let vm = &view.record.value;
 
@@ -105,8 +106,8 @@ fn shown(vm: &VmRecord, entry: &SnapshotEntry, record: Option<&SnapshotRecord>) 
     shown
 }
 
-/// An operation beside the VM's own, which neither supersedes nor is superseded. It ends by the node's report on the
-/// snapshot, so its goal is one that no observation of the VM reaches.
+/// Creates an operation that runs alongside the VM's latest one, without superseding it or being superseded.
+/// The node's report on the snapshot ends it, so it gets a goal that no observation of the VM can reach.
 fn side_operation(cx: &Context<'_>, vm: &VmRecord, kind: &'static str) -> OperationRecord {
     let mut begun = cx.begin(OperationKind::Create, &mut vm.clone()).shown_as(kind);
     begun.goal.generation = u64::MAX;
@@ -178,7 +179,8 @@ pub(crate) async fn plan_create(
     let size_bytes = old.resources.disk_bytes + volumes().map(|volume| volume.size_bytes).sum::<u64>();
     let basis = scope.store.basis(old.project_id, []).await?;
     let mut quota = basis.quota;
-    // Counted after the quota was read, whose revision guards the transaction.
+    // Count after reading the quota. Every snapshot creation rewrites the quota record, so the guard on its
+    // revision fails if the count is out of date.
     let snapshots = scope.store.count_snapshots(old.project_id).await?;
     scope
         .store

@@ -1,4 +1,5 @@
-//! A project's trash. Each request needs the permission that it would need for the VM or volumes themselves.
+//! Lists, restores and purges the items in a project's trash. Each request needs the same permissions as it
+//! would for the VM or volumes themselves.
 
 use std::time::Duration;
 
@@ -21,7 +22,7 @@ use crate::idempotency::{IdempotencyKey, Once};
 use crate::vm::invalid;
 use crate::{App, Scope};
 
-/// The actions for a VM and for a volume.
+/// The required action for a VM, and the one for a volume.
 type Actions = [&'static str; 2];
 const LIST: Actions = ["vmc.vm.list", "vmc.volume.list"];
 const CREATE: Actions = ["vmc.vm.create", "vmc.volume.create"];
@@ -32,6 +33,7 @@ const OVERWRITE: Actions = ["vmc.vm.update", "vmc.volume.upload"];
 const ARRIVAL_LIMIT: Duration = Duration::from_secs(10);
 const ARRIVAL_POLL: Duration = Duration::from_millis(100);
 
+/// Checks a caller's permissions on the trash items of one project.
 struct Access<'a> {
     app: &'a App,
     ctx: &'a OpContext,
@@ -39,7 +41,7 @@ struct Access<'a> {
 }
 
 impl<'a> Access<'a> {
-    /// For a caller who has either action.
+    /// Fails unless the caller has at least one of the two actions in the project.
     fn new(
         app: &'a App,
         ctx: &'a OpContext,
@@ -60,7 +62,8 @@ impl<'a> Access<'a> {
         Ok(())
     }
 
-    /// A VM's own root volume counts as a part of the VM.
+    /// Checks that the caller has the actions for the item's VM and volumes. A volume that the VM owns counts
+    /// as part of the VM.
     fn check(&self, item: &TrashRecord, [of_vm, of_volume]: Actions) -> Result<(), ApiError> {
         let is_own = |id| {
             item.vm
@@ -77,7 +80,8 @@ impl<'a> Access<'a> {
         self.check(&item.value, actions).map(|()| item)
     }
 
-    /// A restore reattaches volumes, and recreates a deleted network or security group.
+    /// Checks the permissions for a restore's side effects: reattaching volumes, and recreating a deleted
+    /// network or security group.
     async fn check_side_effects(&self, item: &TrashRecord) -> Result<(), ApiError> {
         let Some(vm) = &item.vm else { return Ok(()) };
         let store = self.scope.store;
@@ -109,7 +113,7 @@ fn not_found(id: &str) -> ApiError {
         .hint("list the trash with `hearth trash list`")
 }
 
-/// The refusal of `purge` for something that is on its way into the trash.
+/// Returns the error for purging a VM or volume that is already being moved to the trash.
 pub(crate) fn already_deleting(name: &Name) -> ApiError {
     ApiError::new(
         ErrorKind::FailedPrecondition,
@@ -231,7 +235,8 @@ pub async fn restore(
     .await
 }
 
-/// What can be restored of an item now. Of one whose node was removed, that is its shared volumes.
+/// Returns the part of an item that can be restored now, after waiting for its disks to reach the trash. If
+/// the item's node was removed, only its shared volumes remain.
 pub(crate) async fn reachable(store: &Store, item: &TrashRecord) -> Result<TrashRecord, ApiError> {
     let mut item = item.clone();
     if let Some(name) = item.node().cloned() {
@@ -281,20 +286,21 @@ pub(crate) async fn reachable(store: &Store, item: &TrashRecord) -> Result<Trash
     Ok(item)
 }
 
-/// The superseded disks of all projects.
+/// Returns the trash items of all projects that hold disks superseded by a failover.
 pub async fn superseded(store: &Store) -> Result<Vec<Stored<TrashRecord>>, ApiError> {
     let mut items = store.trash(None).await?;
     items.retain(|item| item.value.reason == TrashReason::Superseded && item.value.state == State::Kept);
     Ok(items)
 }
 
-/// Superseded disks never expire, so they become orphans when their project is deleted.
+/// Returns the superseded disks whose project was deleted. They never expire, so they are treated as orphans.
 pub async fn orphaned(app: &App, store: &Store) -> Result<Vec<Stored<TrashRecord>>, ApiError> {
     let mut items = superseded(store).await?;
     items.retain(|item| app.authorizer().project_by_id(item.value.project_id).is_none());
     Ok(items)
 }
 
+/// Looks up a trash item that is not being restored or purged.
 async fn find_kept(scope: &Scope<'_>, id: &str) -> Result<Stored<TrashRecord>, ApiError> {
     let found = scope
         .store

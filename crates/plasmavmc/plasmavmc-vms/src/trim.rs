@@ -1,5 +1,5 @@
-//! Operations are settled, and records that have been kept long enough go: now and then, on the replica that holds the
-//! election.
+//! Periodic housekeeping on the leader: ends finished operations, expires trash items, and deletes records
+//! whose retention has passed.
 
 use std::time::{Duration, Instant};
 
@@ -13,23 +13,25 @@ use plasmavmc_store::time::now_ms;
 use plasmavmc_store::usage::UsageRecord;
 use plasmavmc_store::{Store, StoreError, keys};
 
-/// Longest time between two looks.
+/// Maximum interval between two trims.
 const PERIOD: Duration = Duration::from_secs(60);
-/// Requests remembered; of more the oldest go before their time.
+/// Maximum number of idempotency records. Above it, the oldest are deleted before they expire.
 const MAX_REQUESTS: usize = 20_000;
-/// Operations remembered after their end; of more the oldest go before their time.
+/// Maximum number of ended operations. Above it, the oldest are deleted before they expire.
 const MAX_OPERATIONS: usize = 10_000;
 const MAX_INCIDENTS: usize = 1000;
-/// What VMs have taken is remembered for so long after their end: a year, and time to write the last bill.
+/// How long the usage record of a deleted VM is retained: one year, plus time for the final invoice.
 const USAGE_S: u64 = 400 * 24 * 3600;
-/// Accounts of VMs that are gone; of more the oldest go before their time.
+/// Maximum number of usage records of deleted VMs. Above it, the oldest are deleted before they expire.
 const MAX_USAGE: usize = 100_000;
-/// Accounts are many and seldom due: they are looked at in one trim of so many.
+/// Usage records are numerous and rarely expire, so they and the incidents are scanned only once in this many
+/// trims.
 const USAGE_ROUNDS: u32 = 60;
-/// A request is remembered for so long in any case: nobody repeats one later by himself.
+/// Records younger than this are never deleted because of a count limit. This covers the time in which
+/// clients retry a request automatically.
 const SURE_S: u64 = 900;
 
-/// What is kept for how long, and when it was looked at last.
+/// The retention settings, and the state carried from one trim to the next.
 #[derive(Debug)]
 pub struct Trimmer {
     requests: Retention,
@@ -70,7 +72,7 @@ impl Trimmer {
         }
     }
 
-    /// Settles operations; trims, unless that was done a short time ago.
+    /// Ends finished operations and expires trash items. Also deletes old records, at most once per `period`.
     pub async fn run(&mut self, store: &Store, leader: &Compare, metrics: &Metrics) {
         match store
             .settle_operations(&mut self.operation_times, leader, now_ms(), self.limit_ms)

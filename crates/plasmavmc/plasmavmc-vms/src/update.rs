@@ -1,4 +1,5 @@
-//! Changing a VM: validation, then one transaction with its name, quota, node allocation and operation.
+//! Updates a VM. After validation, one transaction changes its record, name, quota usage, node allocation and
+//! operation.
 
 use std::collections::BTreeMap;
 
@@ -66,10 +67,11 @@ pub async fn plan(cx: &Context<'_>, before: &VmView, request: &VmUpdate) -> Resu
     planned(cx, before, after, write_set.and(devices))
 }
 
-/// Gives a VM the size, guest data, restart policy and settings of `config`, as when its disks are replaced with earlier ones.
-/// The root disk never shrinks. The size of a boot volume, the name, labels, network, devices, high availability and deletion protection stay.
+/// Applies the size, guest data, restart policy and settings of `config` to a VM, for when its disks are
+/// replaced with earlier ones. The root disk never shrinks. The size of a boot volume, the name, labels,
+/// network, devices, high availability and deletion protection do not change.
 ///
-/// Returns the next generation of the record and what must be written with it.
+/// Returns the next generation of the record, and the writes that must be committed with it.
 pub async fn reconfigure(
     app: &App,
     scope: &Scope<'_>,
@@ -85,7 +87,7 @@ pub async fn reconfigure(
     }
     after.ssh_keys.clone_from(&config.ssh_keys);
     after.user_data.clone_from(&config.user_data);
-    // An HA VM cannot take the policy `never`.
+    // An HA VM cannot have the restart policy `never`.
     let restart = config
         .restart
         .filter(|restart| !old.ha || *restart != RestartPolicy::Never);
@@ -97,8 +99,8 @@ pub async fn reconfigure(
     prepare(app, scope, before, after).await
 }
 
-/// Checks `vm` with the changes of `request` as a new VM would be checked. Stored keys and user data are not checked again,
-/// because older servers accepted more.
+/// Validates `vm` with the changes of `request` by the rules for a new VM. The stored SSH keys and user data
+/// are not validated again, because older releases accepted more.
 pub(crate) fn validated(app: &App, vm: &VmRecord, request: &VmUpdate) -> Result<VmRequest, ApiError> {
     let mut raw = raw_request(&vm.config(), 0);
     raw.name = request.name.clone().unwrap_or(raw.name);
@@ -157,7 +159,8 @@ fn grow_root_disk(app: &App, vm: &mut VmRecord, disk_bytes: u64) -> Result<(), A
     Ok(())
 }
 
-/// Checks a changed record against the VM's state, node and project, and completes it.
+/// Checks a changed record against the VM's state, node and project. Returns its next generation, and the
+/// quota, allocation, usage and name updates to commit with it.
 pub async fn prepare(
     app: &App,
     scope: &Scope<'_>,
@@ -196,7 +199,7 @@ pub async fn prepare(
     Ok((DesiredState::now(&after).of(&after), write_set))
 }
 
-/// Whether more has changed than what only the control plane uses.
+/// Returns whether the change affects the node, as opposed to only the control plane.
 fn concerns_node(before: &VmRecord, after: &VmRecord) -> bool {
     let for_node = |vm: &VmRecord| {
         let mut settings: VmSettings = vm.settings.clone();
@@ -214,7 +217,7 @@ fn concerns_node(before: &VmRecord, after: &VmRecord) -> bool {
     for_node(before) != for_node(after) || before.cdroms != after.cdroms || before.ports() != after.ports()
 }
 
-/// Refuses what the VM's node would ignore or fail at.
+/// Rejects changes that the VM's node would ignore or could not apply.
 async fn check_node(scope: &Scope<'_>, before: &VmRecord, after: &VmRecord) -> Result<(), ApiError> {
     if !concerns_node(before, after) {
         return Ok(());
@@ -256,7 +259,8 @@ async fn check_node(scope: &Scope<'_>, before: &VmRecord, after: &VmRecord) -> R
     Ok(())
 }
 
-/// A change to `after`, whose operation ends when the node has applied it.
+/// Plans replacing the VM's record with `after`. The operation ends when the node has applied the change, or
+/// at once if the node is not affected.
 pub fn planned(
     cx: &Context<'_>,
     before: &VmView,

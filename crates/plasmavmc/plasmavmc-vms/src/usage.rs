@@ -1,4 +1,4 @@
-//! What a project's VMs have taken.
+//! Lists the metered resource usage of a project's VMs.
 
 use hearth_api::Pagination;
 use hearth_service::error::ApiError;

@@ -1,4 +1,4 @@
-//! VMs: reading, power, deletion.
+//! Looks up and lists VMs, and checks whether a VM is running.
 
 use hearth_api::Pagination;
 use hearth_service::error::{ApiError, ErrorKind};
@@ -28,7 +28,7 @@ fn no_vm(name: &str, project: &Name) -> ApiError {
     .hint("list VMs with `hearth vm list`")
 }
 
-/// The VM, whoever's state it is in.
+/// Looks up a VM by name, whatever its state.
 pub async fn find(scope: &Scope<'_>, vm: &str) -> Result<VmView, ApiError> {
     let missing = || no_vm(vm, &scope.project.name);
     let name: Name = vm.parse().map_err(|_| missing())?;
@@ -54,7 +54,8 @@ async fn external_addresses(scope: &Scope<'_>) -> Result<Option<EdgeRecord>, Api
 }
 
 fn with_floating_ips(app: &App, view: &VmView, edge: Option<&EdgeRecord>) -> VmDetails {
-    let (vm, mut details) = (&view.record.value, wire::vm(view, &app.config().domain));
+    let vm = &view.record.value;
+    let mut details = wire::vm(view, &app.config().domain);
     for (name, ip) in edge.into_iter().flat_map(|edge| &edge.floating_ips) {
         if let Some(target) = ip.attached.filter(|target| target.vm == vm.id)
             && VmSummary::of(vm).is_some_and(|summary| summary.has(target))
@@ -88,14 +89,14 @@ pub async fn list(
     Ok((items, next_page_token))
 }
 
-/// The VM, if it runs on a node that answers.
+/// Looks up a VM, and fails unless it is running on a reachable node.
 pub async fn running(scope: &Scope<'_>, vm: &str) -> Result<VmView, ApiError> {
     let view = find(scope, vm).await?;
     runs(&view, vm)?;
     Ok(view)
 }
 
-/// Refuses what does not run on a node that answers.
+/// Fails unless the VM is running on a reachable node.
 pub fn runs(view: &VmView, vm: &str) -> Result<(), ApiError> {
     let node = &view.record.value.placed.node;
     if !view.node_alive {

@@ -1,4 +1,4 @@
-//! A VM with all its disks at one point in time, as an OVA or as a VM stream.
+//! Exports a VM with all its disks at one point in time, as an OVA or as a sparse VM stream.
 
 use std::io::{self, Seek};
 
@@ -24,15 +24,17 @@ use crate::vm_import::plan::{BUSES, MODELS, SHARED};
 use crate::vm_import::uefi_variables;
 use crate::volume_contents::download::{BodyWriter, respond};
 
+/// An open export of a VM's disks, with the VM's description.
 struct Contents {
     job: Job,
     export: Export,
     vm: Description,
-    /// The offset in the stream of each of the export's items that is included.
+    /// For each item of the export, its offset in the stream, or `None` if it is left out.
     starts: Vec<Option<u64>>,
 }
 
-/// Returns the body, and the length of an OVA. An OVA begins with its disks' compressed sizes, so it is stored here first.
+/// Returns the content length, which is known only for an OVA, and the response body. An OVA starts with the
+/// compressed sizes of its disks, so it is written to a temporary file on this server first.
 #[hearth_service::boxed]
 pub async fn export(
     app: &App,
@@ -112,6 +114,7 @@ impl Contents {
         })
     }
 
+    /// Returns the next chunk of data and its offset in the stream. Holes are skipped.
     async fn next(&mut self) -> Result<Option<(u64, Bytes)>, ApiError> {
         while let Some((index, offset, extent)) = self.export.next().await? {
             if let (Some(Some(start)), Extent::Data(data)) = (self.starts.get(index), extent) {
@@ -133,6 +136,8 @@ impl Contents {
         out.write(encoder.finish()).await.map(|()| out)
     }
 
+    /// Writes the OVA to a temporary file. Returns the owner of the temporary directory, the rewound file and
+    /// its length.
     async fn store(mut self) -> Result<(Incoming, std::fs::File, u64), ApiError> {
         let files = self.job.app.images().clone();
         let (directory, file) = files.begin().map_err(|error| refused(error.into()))?;

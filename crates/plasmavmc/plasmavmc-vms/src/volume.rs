@@ -1,5 +1,6 @@
-//! Volumes: disks that live longer than the VMs they are attached to. What may be done with one is decided by
-//! `plasmavmc_core::Volume`; here is who may ask, and what changes with it.
+//! Volumes: disks that can outlive the VMs they are attached to. `plasmavmc_core::Volume` decides which state
+//! changes are valid. This module checks permissions and plans the related changes of VMs, quotas and node
+//! allocations.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +8,7 @@ use hearth_api::Pagination;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, PageToken, VmId, VolumeId};
 use iam_client::OpContext;
-use plasmavmc_client::storage::{VolumeDetails as Wire, VolumePage};
+use plasmavmc_client::storage::{VolumeDetails, VolumePage};
 use plasmavmc_core::admission::Activity;
 use plasmavmc_core::{OperationKind, StorageClass, VolumeGoal, VolumeRefused};
 use plasmavmc_store::Stored;
@@ -26,7 +27,8 @@ use crate::vm::DEFAULT_PAGE;
 use crate::{App, Scope, operation, wire};
 use crate::{disk_move, pools};
 
-/// The text says what to do after its semicolon.
+/// Converts a rejected volume change into an API error. The part of its message after the semicolon becomes
+/// the hint.
 pub fn refused(why: &VolumeRefused) -> ApiError {
     let kind = match why {
         VolumeRefused::Class(_) | VolumeRefused::Size(_) | VolumeRefused::Shrinks(_) => {
@@ -61,14 +63,14 @@ pub async fn find(scope: &Scope<'_>, volume: &str) -> Result<Stored<VolumeRecord
     found.ok_or_else(missing)
 }
 
-/// As it is shown, with the name of its VM.
-pub async fn shown(scope: &Scope<'_>, record: &VolumeRecord) -> Result<Wire, ApiError> {
+/// Builds the API response for a volume, including the name of its VM.
+pub async fn shown(scope: &Scope<'_>, record: &VolumeRecord) -> Result<VolumeDetails, ApiError> {
     let vms: Vec<VmId> = record.volume.vm().into_iter().collect();
     let names = scope.store.vm_names(scope.project.id, &vms).await?;
     Ok(wire::volume(record, &names))
 }
 
-pub async fn get(app: &App, ctx: &OpContext, project: &str, volume: &str) -> Result<Wire, ApiError> {
+pub async fn get(app: &App, ctx: &OpContext, project: &str, volume: &str) -> Result<VolumeDetails, ApiError> {
     let scope = app.in_project(ctx, "vmc.volume.get", project)?;
     let found = find(&scope, volume).await?;
     shown(&scope, &found.value).await
@@ -95,7 +97,7 @@ pub async fn list(
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum VolumeAction {
-    /// To the VM of this name.
+    /// Attaches the volume to the VM of this name.
     Attach(String),
     Detach,
     Resize(u64),
@@ -114,7 +116,8 @@ pub async fn plan(cx: &Context<'_>, subject: &Subject, action: &VolumeAction) ->
         VolumeAction::Attach(_) => {
             let vm = vm.insert(vm_with(&subject.vm()?.record.value, |_| {}));
             if let Some(node) = disk_move::needed_on(subject) {
-                // Only a forecast: the request is queued, and moves the volume first.
+                // This plan is only a projection: the request will be queued, and its job moves the volume
+                // first.
                 disk_move::plan_to_node(cx, before, node).await?;
                 after.volume.node = Some(node.to_string());
             }
@@ -135,7 +138,7 @@ pub async fn plan(cx: &Context<'_>, subject: &Subject, action: &VolumeAction) ->
                     VolumeGoal::Detached(vm.id),
                 )
             }
-            // It was queued behind the deletion of its VM.
+            // The request was queued behind the deletion of its VM, which has already detached the volume.
             None if cx.caller.is_none() => return Ok(Planned::nothing(json!(null))),
             None => return Err(refused(&VolumeRefused::NotAttached)),
         },
@@ -216,7 +219,8 @@ async fn attach(scope: &Scope<'_>, record: &mut VolumeRecord, vm: &mut VmRecord)
         .attach(vm.id, vm.placed.node.as_str())
         .map_err(|why| refused(&why))?;
     takes_volumes(scope, vm, record).await?;
-    // A restored volume and its original have the same serial number, and the guest must tell them apart.
+    // A restored volume has the same serial number as its original, but the guest must be able to distinguish
+    // them.
     if vm.has_serial(&serial(record.id, record.volume.serial.as_deref())) {
         record.volume.serial = Some(serial(new_id(), None));
     }
@@ -235,12 +239,13 @@ fn detach(record: &mut VolumeRecord, vm: &mut VmRecord) -> Result<(), ApiError> 
     vm.check_detachable(record.id)
 }
 
+/// A project's stored quota, and its usage after a change.
 type Admitted = (
     Stored<plasmavmc_store::records::QuotaRecord>,
     plasmavmc_core::Usage,
 );
 
-/// The project's quota, and what is used of it with so much more.
+/// Checks that the project's quota allows `more` additional volumes and `bytes` additional bytes.
 pub async fn admitted(scope: &Scope<'_>, more: u32, bytes: u64) -> Result<Admitted, ApiError> {
     let Basis { quota, limits, .. } = scope.store.basis(scope.project.id, &[]).await?;
     let used = limits
@@ -253,7 +258,8 @@ pub async fn admitted(scope: &Scope<'_>, more: u32, bytes: u64) -> Result<Admitt
     Ok((quota, used))
 }
 
-/// A node's claims with those of a local volume.
+/// Reads the node of a local volume. Returns it together with its allocations after claiming the volume's
+/// space.
 pub async fn claimed(
     app: &App,
     scope: &Scope<'_>,
@@ -272,7 +278,7 @@ pub async fn claimed(
     Ok((snapshot, alloc))
 }
 
-/// The claims of a node with a volume's in them.
+/// Returns the node's allocations after claiming the volume's space.
 pub(crate) fn claim_on(
     app: &App,
     node: &NodeSnapshot,
@@ -288,14 +294,14 @@ pub(crate) fn claim_on(
     Ok(claims)
 }
 
-/// A VM with a change of its volumes: a generation of its own.
+/// Returns the next generation of a VM's record, with `change` applied.
 pub fn vm_with(vm: &VmRecord, change: impl FnOnce(&mut VmRecord)) -> VmRecord {
     let mut after = plasmavmc_store::power::DesiredState::now(vm).of(vm);
     change(&mut after);
     after
 }
 
-/// Refuses a volume that this VM cannot have.
+/// Fails if the volume cannot be attached to this VM.
 pub async fn takes_volumes(scope: &Scope<'_>, vm: &VmRecord, record: &VolumeRecord) -> Result<(), ApiError> {
     let precondition = |text: String| ApiError::new(ErrorKind::FailedPrecondition, text);
     if vm.volumes.len() >= plasmavmc_core::MAX_VOLUMES_OF_VM {
@@ -335,7 +341,7 @@ pub async fn takes_volumes(scope: &Scope<'_>, vm: &VmRecord, record: &VolumeReco
     Ok(())
 }
 
-/// The node that works on a volume that no VM has.
+/// Chooses the node that does the pending work on a detached volume, such as resizing or deleting it.
 pub async fn keeper(scope: &Scope<'_>, record: &VolumeRecord) -> Result<String, ApiError> {
     let nodes = scope.store.nodes().await?;
     keeper_for(record, &nodes).ok_or_else(|| no_keeper(record.volume.class))
@@ -353,7 +359,7 @@ pub(crate) fn no_keeper(class: StorageClass) -> ApiError {
     ApiError::new(ErrorKind::FailedPrecondition, message).hint(hint)
 }
 
-/// The nodes that can keep a new volume, the emptiest first.
+/// Returns the schedulable nodes that can host a new volume, ordered by free space with the most first.
 pub(crate) fn able(
     app: &App,
     nodes: Vec<NodeSnapshot>,
@@ -368,7 +374,7 @@ pub(crate) fn able(
     able
 }
 
-/// What is not claimed of a pool; `None` if the node lacks it.
+/// Returns the unclaimed bytes of a pool, or `None` if the node does not have that pool.
 pub(crate) fn free_bytes(app: &App, node: &NodeSnapshot, pool: Option<&str>) -> Option<u64> {
     Some(
         node.pool_room(&app.config().policy(), pool)?
@@ -376,7 +382,6 @@ pub(crate) fn free_bytes(app: &App, node: &NodeSnapshot, pool: Option<&str>) -> 
     )
 }
 
-/// An id for a new volume.
 pub fn new_id() -> VolumeId {
     VolumeId::from_uuid(uuid::Uuid::now_v7())
 }

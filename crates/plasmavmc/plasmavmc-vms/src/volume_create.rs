@@ -1,4 +1,4 @@
-//! The creation of a volume: checked, given to a node, one transaction.
+//! Plans the creation of a volume: validates the request, chooses a node and builds one transaction.
 
 use chainfire_client::Compare;
 use hearth_service::error::{ApiError, ErrorKind};
@@ -22,10 +22,10 @@ use crate::vm::invalid;
 use crate::volume::{able, admitted, claim_on, free_bytes, no_keeper, refused};
 use crate::{App, Scope, operation, wire};
 
-/// Sizes are whole MiB.
+/// Volume sizes are multiples of 1 MiB.
 const GRAIN_BYTES: u64 = 1 << 20;
 
-/// What is asked for, checked.
+/// A validated request, with its image or source volume resolved.
 struct Checked {
     name: Name,
     class: StorageClass,
@@ -37,7 +37,7 @@ struct Checked {
 }
 
 impl Checked {
-    /// What the volume was made from in the beginning: a copy is made from what its source was.
+    /// Returns the image that the volume originates from. A copy inherits the image of its source.
     fn image(&self) -> Option<ImageUse> {
         let own = self.image.as_ref().map(|image| ImageUse::from(&image.value));
         own.or_else(|| self.source.as_ref()?.value.image.clone())
@@ -105,7 +105,8 @@ pub async fn plan(cx: &Context<'_>, subject: &Subject, request: &VolumeConfig) -
             .push(unchanged(&image.value.key(), image.revision));
     }
     if let Some(source) = &checked.source {
-        // Written as it is: whoever deletes it at this moment looks again, and finds the copy.
+        // Rewrite the source unchanged to bump its revision. A concurrent deletion then fails its guard,
+        // retries and sees the copy.
         let key = keys::volume(source.value.project_id, source.value.id);
         write_set.guards.push(unchanged(&key, source.revision));
         write_set.writes.push(encode(&key, &source.value)?);
@@ -148,7 +149,7 @@ async fn checked(scope: &Scope<'_>, subject: &Subject, request: &VolumeConfig) -
     };
     let source = source(subject, request)?;
     let class = match &source {
-        // A copy is where its source is, unless it is asked for elsewhere.
+        // A copy uses its source's storage class unless the request specifies a class or pool.
         Some(source) if request.class.is_empty() && request.pool.is_none() => source.value.volume.class,
         _ => class,
     };
@@ -184,7 +185,7 @@ async fn checked(scope: &Scope<'_>, subject: &Subject, request: &VolumeConfig) -
     })
 }
 
-/// The volume that it is to be a copy of.
+/// Returns the volume to copy, if the request has one, after checking that it can be copied.
 fn source(subject: &Subject, request: &VolumeConfig) -> Result<Option<Stored<VolumeRecord>>, ApiError> {
     let Some(name) = &request.source else {
         if request.snapshot {
@@ -213,13 +214,13 @@ fn source(subject: &Subject, request: &VolumeConfig) -> Result<Option<Stored<Vol
     Ok(Some(source))
 }
 
-/// The node that makes it, and keeps it if it is local.
+/// Chooses the node that creates the volume. A local volume then stays on that node.
 async fn keeper(app: &App, scope: &Scope<'_>, checked: &Checked) -> Result<NodeSnapshot, ApiError> {
     let nodes = scope.store.nodes().await?;
     let pool = checked.pool.as_deref();
     let mut nodes = able(app, nodes, checked.class, pool);
     if let Some(source) = &checked.source {
-        // Only who has the source open, or would, can copy it.
+        // Only a node that has the source open, or is able to open it, can copy it.
         nodes.retain(|node| can_keep(node, source.value.volume.class));
         if let Some(own) = source.value.volume.holder_node() {
             nodes.retain(|node| node.name.as_str() == own);
@@ -230,7 +231,7 @@ async fn keeper(app: &App, scope: &Scope<'_>, checked: &Checked) -> Result<NodeS
             }
         }
     }
-    // The claim reports a pool that is missing.
+    // A missing pool passes here, because claiming the space reports it.
     let probe =
         |node: &NodeSnapshot| free_bytes(app, node, pool).is_none_or(|free| free >= checked.size_bytes);
     let Some(wanted) = &checked.node else {

@@ -1,4 +1,4 @@
-//! Records as the REST interface shows them.
+//! Converts stored records into the response types of the REST API.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,8 +10,8 @@ use plasmavmc_client::settings::VmDetails;
 use plasmavmc_client::storage::{DEFAULT_POOL, VolumeDetails};
 use plasmavmc_client::types::{
     Group, GroupMember, GroupRule, Image, MonthUsage, Network, Node, NodeState, Operation,
-    OperationState as Progress, OperationStep, Power, SecurityGroup, SecurityRule, Vm, VmState, VmUsage,
-    Volume, VolumeState,
+    OperationState as ApiOperationState, OperationStep, Power, SecurityGroup, SecurityRule, Vm, VmState,
+    VmUsage, Volume, VolumeState,
 };
 use plasmavmc_core::{
     DEFAULT_GROUP, Desired, Holder, NetworkMode, OperationState, Phase, Resources, Shown, Taken, shown_state,
@@ -28,7 +28,7 @@ use plasmavmc_store::time::rfc3339;
 use plasmavmc_store::usage::UsageRecord;
 use plasmavmc_store::vm::VmView;
 
-/// The `image_id` of a VM without an image; the field is required.
+/// Placeholder `image_id` for a VM without an image, because the API requires the field.
 const NO_IMAGE: ImageId = ImageId::from_uuid(uuid::Uuid::nil());
 
 pub fn vm(view: &VmView, domain: &str) -> VmDetails {
@@ -154,7 +154,8 @@ fn basic_vm(view: &VmView, domain: &str) -> Vm {
     }
 }
 
-/// Those that a VM is in. On a user network there are none that count.
+/// Returns the names of the security groups that apply to a NIC. They have no effect with user-mode
+/// networking.
 fn security_groups(record: &VmRecord, groups: &BTreeSet<Name>) -> Vec<String> {
     if record.placed.network_mode == NetworkMode::User {
         Vec::new()
@@ -208,10 +209,10 @@ pub fn operation(record: &OperationRecord, project: &Name) -> Operation {
         },
         who: record.who.clone(),
         state: match record.state {
-            OperationState::Pending => Progress::Pending,
-            OperationState::Running => Progress::Running,
-            OperationState::Done => Progress::Done,
-            OperationState::Failed => Progress::Failed,
+            OperationState::Pending => ApiOperationState::Pending,
+            OperationState::Running => ApiOperationState::Running,
+            OperationState::Done => ApiOperationState::Done,
+            OperationState::Failed => ApiOperationState::Failed,
         },
         steps: record
             .steps
@@ -228,7 +229,7 @@ pub fn operation(record: &OperationRecord, project: &Name) -> Operation {
     }
 }
 
-/// One entry for each size that the VM has had.
+/// Returns one usage entry for each size that the VM has had.
 pub fn usage(record: &UsageRecord, now_ms: i64) -> Vec<VmUsage> {
     let months = match record.gone_at_ms {
         Some(_) => record.account.months.clone(),

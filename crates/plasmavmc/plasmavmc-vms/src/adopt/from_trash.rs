@@ -1,6 +1,8 @@
-//! Restores a trash item in one transaction: as an adoption, or into the VM and volumes that it came from.
+//! Restores a trash item in one transaction, either by recreating its VM and volumes as in an adoption, or by
+//! overwriting the disks of the VM and volumes that it came from.
 //!
-//! The records name the trash entries, and the node moves those into place before it uses the disks.
+//! The new records refer to the trash entries. The node moves those entries into place before it uses the
+//! disks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -31,6 +33,8 @@ use uuid::Uuid;
 use super::{Plan, over_quota, refused};
 use crate::settings::check_unprotected;
 
+/// Returns the reference to a disk's trash entry. `replaced` is the id of the trash item that receives any
+/// disk that the restore replaces.
 fn source(item: &TrashRecord, disk: &Uuid, replaced: Uuid) -> Box<TrashSource> {
     Box::new(TrashSource {
         entry: item.entry(disk),
@@ -45,8 +49,11 @@ fn empty_item() -> ApiError {
     )
 }
 
-/// Snapshots leave with the disks that are swapped out. An item's files have those that are older than it; its RBD images may
-/// have none. After a failover, only the superseded disks have the earlier snapshots, and they lack the later ones.
+/// Fails if overwriting the VM's disks with those of `item` would lose one of its snapshots.
+///
+/// Snapshots are stored in the disks, so they are swapped out with them. An item's disk files contain the
+/// snapshots that are older than the item, and its RBD images may contain none. After a failover, snapshots
+/// from before it exist only on the superseded disks, and later snapshots only on the promoted ones.
 fn check_snapshots_survive(item: &TrashRecord, vm: &VmRecord) -> Result<(), ApiError> {
     let boot = vm.boot_volume().map(|volume| volume.id);
     let lost = vm.snapshots.entries.iter().find(|snapshot| {
@@ -74,7 +81,8 @@ fn check_snapshots_survive(item: &TrashRecord, vm: &VmRecord) -> Result<(), ApiE
 }
 
 impl Plan<'_> {
-    /// Recreates an item's VM and volumes, and returns the id and name of the first. Each keeps its id unless that is in use.
+    /// Recreates an item's VM and volumes, each with its former id unless that is in use. Returns the id and
+    /// name of the VM, or of the first volume if the item has no VM.
     pub async fn restore(
         &mut self,
         item: &TrashRecord,
@@ -139,6 +147,8 @@ impl Plan<'_> {
         first.ok_or_else(empty_item)
     }
 
+    /// Builds the record of the restored VM, which is stopped, and charges it to the quota. The VM gets a new
+    /// id if it is a copy or moves to another project.
     async fn stopped_vm(
         &mut self,
         item: &TrashRecord,
@@ -184,7 +194,7 @@ impl Plan<'_> {
         vm.disks.moving = None;
         vm.disks.promoted = None;
         if vm.disks.replication.take().is_some() {
-            // HA would otherwise restart it from its image.
+            // Without a replica, HA would restart the VM from its image, without its data.
             vm.ha = false;
             self.notes
                 .push("it is no longer replicated or highly available".to_owned());
@@ -219,6 +229,7 @@ impl Plan<'_> {
         Ok(vm)
     }
 
+    /// Builds the record of a restored volume, which is not attached yet.
     async fn free_volume(&self, item: &TrashRecord, old: &VolumeRecord) -> Result<VolumeRecord, ApiError> {
         let mut record = VolumeRecord {
             project_id: self.project_id,
@@ -232,13 +243,15 @@ impl Plan<'_> {
         volume.trash_item = None;
         volume.moving = None;
         volume.restore = Some(source(item, old.id.as_uuid(), Uuid::now_v7()));
-        // A VM's own volume is deleted in a later epoch than the recorded one.
+        // A volume owned by a VM is deleted in a later epoch than the recorded one, so skip past that epoch.
         volume.epoch += 2;
         volume.generation += 1;
         if self.store.volume(old.project_id, old.id).await?.is_some()
             || self.store.orphan(*old.id.as_uuid()).await?.is_some()
         {
-            // The copy of a VM must find its disks, and a lone copy may be attached beside its original.
+            // The id is taken, so this is a copy. In a copied VM it keeps the serial number, by which the
+            // guest finds its disks. A standalone copy gets a new serial number, because it may be attached
+            // next to its original.
             volume.serial = item
                 .vm
                 .is_some()
@@ -248,7 +261,7 @@ impl Plan<'_> {
         Ok(record)
     }
 
-    /// Has a node restore a detached volume.
+    /// Assigns a detached volume to a node, which then restores it.
     async fn give_to_node(&self, record: &mut VolumeRecord) -> Result<(), ApiError> {
         let nodes = self.store.nodes().await?;
         let no_node = || {
@@ -262,7 +275,8 @@ impl Plan<'_> {
         Ok(())
     }
 
-    /// Attaches the restored volumes, by their former ids, and those that outlived the VM and are free.
+    /// Reattaches the VM's volumes: those in `restored`, which is keyed by former id, and those that outlived
+    /// the VM and are still free. Updates the snapshots to refer only to volumes that still contain them.
     async fn reattach(
         &mut self,
         vm: &mut VmRecord,
@@ -272,7 +286,8 @@ impl Plan<'_> {
         let mut ids = BTreeMap::new();
         for held in std::mem::take(&mut vm.volumes) {
             let known = self.store.volume(self.project_id, held.id).await?;
-            // Another VM removes the snapshots that it finds on a file volume. These ids are ordered by time.
+            // A VM deletes the snapshots that it finds on a file-backed volume that it attaches, so any
+            // operation after the item was trashed may have removed them. Both ids are time-ordered.
             let was_reused = !restored.contains_key(&held.id)
                 && held.class != StorageClass::Rbd
                 && known
@@ -335,7 +350,7 @@ impl Plan<'_> {
         Ok(())
     }
 
-    /// Each NIC keeps its addresses where they are free.
+    /// Reconnects the VM's NICs. Each keeps its former addresses if they are still free.
     async fn reconnect(
         &mut self,
         vm: &mut VmRecord,
@@ -385,7 +400,8 @@ impl Plan<'_> {
             }
             vm.set_port(port);
         }
-        // The guest finds a NIC by its MAC address, so that stays even if the address that it was derived from cannot.
+        // The guest identifies a NIC by its MAC address, so keep that even if the IP address that it was
+        // derived from has changed.
         for (former, mut port) in former.iter().zip(vm.ports()) {
             if is_same_guest
                 && vm.placed.network_mode == NetworkMode::Routed
@@ -403,6 +419,8 @@ impl Plan<'_> {
         Ok(())
     }
 
+    /// Adds the VM to its placement groups again, except those that were deleted or whose strict rule
+    /// excludes its node.
     async fn rejoin_groups(&mut self, vm: &mut VmRecord) -> Result<(), ApiError> {
         let mut basis = self.store.basis(self.project_id, &vm.groups).await?;
         for (name, group) in &basis.groups {
@@ -425,6 +443,8 @@ impl Plan<'_> {
         Ok(())
     }
 
+    /// Ejects CDs whose images were deleted, disables HA if the root disk's image was deleted, and guards the
+    /// remaining images against concurrent deletion.
     async fn check_images(&mut self, vm: &mut VmRecord) -> Result<(), ApiError> {
         let images = self.store.images().await?;
         let mut used = BTreeSet::new();
@@ -446,6 +466,8 @@ impl Plan<'_> {
         Ok(())
     }
 
+    /// Claims the VM's resources and the space of the local volumes on the node that has the data. Fails if
+    /// they do not fit.
     async fn claim_capacity(
         &mut self,
         node: &Name,
@@ -478,7 +500,8 @@ impl Plan<'_> {
         Ok(())
     }
 
-    /// Swaps an item's disks with the present ones of its VM and volumes, and returns the id and name of the first.
+    /// Swaps an item's disks with the current disks of its VM and volumes. Returns the id and name of the VM,
+    /// or of the first volume if the item has no VM.
     pub async fn overwrite(&mut self, item: &TrashRecord) -> Result<(Uuid, Name), ApiError> {
         let replaced = Uuid::now_v7();
         let mut first = None;
@@ -500,7 +523,8 @@ impl Plan<'_> {
                 ));
             }
             vm.disks.restore = Some(source(item, old.id.as_uuid(), replaced));
-            // Another instance id would make cloud-init run again.
+            // Restore the instance id with the disks, because a different one would make cloud-init run
+            // again.
             vm.inherited = old.inherited.clone();
             vm.updates.guest_data_revision = old.updates.guest_data_revision;
             first = Some((*vm.id.as_uuid(), name));
@@ -566,7 +590,8 @@ impl Plan<'_> {
         first.ok_or_else(empty_item)
     }
 
-    /// A VM and its next generation.
+    /// Checks that a VM's disks may be overwritten. Returns its stored record and the record of its next
+    /// generation.
     async fn overwritable_vm(&self, id: VmId) -> Result<(Stored<VmRecord>, VmRecord), ApiError> {
         let view = self.store.vm(self.project_id, id).await?;
         let view = view.ok_or_else(|| {

@@ -1,4 +1,5 @@
-//! Gathers the activities of a VM and its volumes from their records, operations and jobs, and applies the admission table.
+//! Decides whether a request runs, is queued or is refused. It collects the current activities of a VM and
+//! its volumes from their records, operations and jobs, and applies the admission table to them.
 
 use chainfire_client::Compare;
 use hearth_service::error::{ApiError, ErrorKind};
@@ -19,12 +20,13 @@ use super::Subject;
 use super::queue::QueuedRequest;
 use super::subject::volume_guard;
 
+/// A requested activity, together with the activities already in progress on its subject.
 pub struct Admission {
     pub(super) requested: Activity,
     pub(super) current: Vec<Busy>,
-    /// An operation on the subject that its node is still working on.
+    /// An operation on the subject that the node has not finished yet.
     pub(super) unsettled: Option<Uuid>,
-    /// These hold while the records are as they were read.
+    /// Guards that fail if a record behind this decision has changed.
     pub guards: Vec<Compare>,
 }
 
@@ -47,7 +49,7 @@ pub(crate) fn activity_of(job: &JobRecord) -> Option<Activity> {
     }
 }
 
-/// Whether `job` holds the subject's VM, and no longer keeps it running.
+/// Returns whether `job` has a hold on the subject's VM, and the VM's desired state is already stopped.
 fn has_requested_shutdown(job: &JobRecord, subject: &Subject) -> bool {
     subject.vm.as_ref().is_some_and(|view| {
         let vm = &view.record.value;
@@ -55,7 +57,8 @@ fn has_requested_shutdown(job: &JobRecord, subject: &Subject) -> bool {
     })
 }
 
-/// Refuses a transfer if the VM's disks do not have their data yet. A queued overwrite holds the VM too, but has not touched them.
+/// Fails if the VM's disks do not have their data yet. A queued in-place restore also has a hold on the VM,
+/// but is no obstacle because it has not touched the disks.
 pub async fn check_transferable(store: &Store, vm: &VmRecord) -> Result<(), ApiError> {
     let Some(hold) = &vm.hold else { return Ok(()) };
     let is_waiting = |job: &JobRecord| {
@@ -68,7 +71,8 @@ pub async fn check_transferable(store: &Store, vm: &VmRecord) -> Result<(), ApiE
 }
 
 impl Admission {
-    /// `earlier` are the project's jobs that were accepted before the request.
+    /// Collects the subject's current activities. `earlier` are the project's jobs that were accepted before
+    /// the request.
     #[hearth_service::boxed]
     pub async fn decide(
         store: &Store,
@@ -100,7 +104,8 @@ impl Admission {
             let Some(activity) = activity_of(job) else {
                 continue;
             };
-            // The stop then only cancels the restore's start. Earlier, it would interrupt an export of the old disks.
+            // Once a restore has requested the shutdown, a stop need not wait: it only cancels the restart
+            // after the restore. Before that point, it would interrupt an export of the old disks.
             if requested == Activity::Stop && has_requested_shutdown(job, subject) {
                 continue;
             }
@@ -117,6 +122,7 @@ impl Admission {
     async fn add_vm(&mut self, store: &Store, view: &VmView, name: &str) -> Result<(), ApiError> {
         let vm = &view.record.value;
         for mut busy in vm.activities() {
+            // A snapshot or rollback that its node cannot finish counts as stalled.
             if let (Activity::Snapshot | Activity::Rollback, Some(id)) = (busy.activity, busy.operation) {
                 let operation = store.operation(vm.project_id, id).await?;
                 let is_failing = busy.activity == Activity::Snapshot && view.phase() == Phase::Failed;
@@ -151,7 +157,7 @@ impl Admission {
             let name = format!("volume `{}`", record.name);
             let operation = record.operation.map(|last| last.id);
             if ids.contains(&record.id) {
-                // The creation of a copy rewrites its source.
+                // Creating a copy rewrites the source's record, so this guard also detects new copies.
                 self.guards.push(volume_guard(&stored));
                 let volume = &record.volume;
                 self.current.extend(
@@ -160,7 +166,7 @@ impl Admission {
                         .iter()
                         .map(|moving| Busy::new(&name, Activity::Move, moving.id.parse().ok())),
                 );
-                // A node is creating or restoring it, or its guest has not released it.
+                // A node is still creating or restoring the volume, or its guest has not released it yet.
                 let is_unsettled =
                     volume.keeper().is_some() || matches!(volume.holder, Holder::Vm { leaving: true, .. });
                 if self.requested == Activity::Move && is_unsettled && !volume.deleting {
@@ -181,6 +187,7 @@ impl Admission {
                 self.add_operations(store, project, record.operation, &name)
                     .await?;
             }
+            // An unfinished copy of one of the subject's volumes still reads from it.
             if record
                 .source
                 .as_ref()
@@ -203,7 +210,8 @@ impl Admission {
         Ok(())
     }
 
-    /// An operation with an error holds nothing up, because the next request may be its remedy.
+    /// Adds the activities of the open operations. An operation that reports an error blocks nothing, because
+    /// the next request may be the one that fixes it.
     async fn add_operations(
         &mut self,
         store: &Store,
@@ -226,6 +234,7 @@ impl Admission {
         Ok(())
     }
 
+    /// Returns the current activities for which the admission table gives `verdict`.
     pub(super) fn with(&self, verdict: Verdict) -> impl Iterator<Item = &Busy> {
         self.current.iter().filter(move |busy| {
             let table = if busy.is_queued { admit_behind } else { admit };
@@ -233,7 +242,7 @@ impl Admission {
         })
     }
 
-    /// Queues an attachment whose volume must first move to the VM's node.
+    /// Makes an attach request wait in the queue if its volume must first move to the VM's node.
     pub(super) fn wait_for_move(&mut self, subject: &Subject) {
         if let Some(node) =
             crate::disk_move::needed_on(subject).filter(|_| self.requested == Activity::Attach)
@@ -245,17 +254,17 @@ impl Admission {
         }
     }
 
-    /// The first activity that gives `verdict`.
+    /// Returns the first current activity that results in `verdict`.
     pub fn first(&self, verdict: Verdict) -> Option<&Busy> {
         self.with(verdict).next()
     }
 
-    /// Fails with `kind` if an activity gives `verdict`.
+    /// Fails with `kind` if any current activity results in `verdict`.
     pub fn check(&self, verdict: Verdict, kind: ErrorKind) -> Result<(), ApiError> {
         self.first(verdict).map_or(Ok(()), |busy| Err(busy.error(kind)))
     }
 
-    /// Whether the request is queued behind `activity`.
+    /// Returns whether the request would be queued behind `activity`.
     pub fn waits_for(&self, activity: Activity) -> bool {
         self.with(Verdict::Queue).any(|busy| busy.activity == activity)
     }
@@ -265,7 +274,7 @@ impl Admission {
             .any(|busy| busy.activity == activity)
     }
 
-    /// The writes that cancel the queued requests that `by` supersedes.
+    /// Returns the writes that cancel the queued requests that the operation `by` supersedes.
     pub fn cancelling(&self, jobs: &Jobs, by: &OperationRecord) -> Result<WriteSet, ApiError> {
         let mut write_set = WriteSet::default();
         for job in jobs

@@ -1,4 +1,5 @@
-//! All requests that change an existing VM or a volume: their permissions, subjects and planners.
+//! The kinds of request that change an existing VM or a volume, with the permission, subject and planner of
+//! each.
 
 use hearth_service::error::ApiError;
 use plasmavmc_client::snapshots::{VmClone, VmSnapshotCreate};
@@ -17,13 +18,13 @@ use crate::replication::{self, ReplicationAction};
 use crate::volume::{self, VolumeAction};
 use crate::{Scope, cdrom, clone, migrate, snapshot, trash, update, vm, volume_create};
 
-/// Queued requests are stored in this form.
+/// A requested change. Queued requests are persisted in this form.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Change {
     Power(PowerAction),
     Update(Box<VmUpdate>),
-    /// Without an image, the drive is emptied.
+    /// Inserts a CD, or ejects it if `image` is `None`.
     Cdrom {
         drive: u8,
         image: Option<String>,
@@ -39,7 +40,7 @@ pub enum Change {
     MoveVolume(DiskMove),
     MoveRoot(DiskMove),
     Replication(ReplicationAction),
-    /// Swaps the present disks with those of a trash item.
+    /// Swaps the current disks with those of a trash item.
     Overwrite {
         item: String,
         request: TrashRestore,
@@ -48,7 +49,7 @@ pub enum Change {
 }
 
 impl Change {
-    /// The permission that makes and cancels the request.
+    /// Returns the permission that is needed to submit or cancel the request.
     pub(super) const fn permission(&self) -> &'static str {
         match self {
             Self::Power(PowerAction::Start | PowerAction::Resume) | Self::Migrate(_) => "vmc.vm.start",
@@ -56,7 +57,8 @@ impl Change {
                 PowerAction::Stop(_) | PowerAction::Pause | PowerAction::Reset | PowerAction::Reboot(_),
             ) => "vmc.vm.stop",
             Self::Power(PowerAction::Delete { .. }) => "vmc.vm.delete",
-            // Whoever chooses what boots can read the disk.
+            // A caller who chooses what boots from a disk can read that disk, so these need the permission to
+            // create VMs.
             Self::Power(PowerAction::Rescue(_)) | Self::Clone(_) => "vmc.vm.create",
             Self::Overwrite { ids, .. } if ids.vm.is_none() => "vmc.volume.upload",
             Self::Update(_)
@@ -76,7 +78,8 @@ impl Change {
         }
     }
 
-    /// The digests of these calls and arguments are stored, and must stay the same across releases.
+    /// Returns the request's idempotency state. Digests of the call names and arguments are persisted, so
+    /// both must stay the same across releases.
     pub(super) fn once<'a>(
         &self,
         scope: &Scope<'a>,
@@ -118,6 +121,8 @@ impl Change {
         }
     }
 
+    /// Looks up the VM and volume that the change applies to. The returned ids cover only those that the
+    /// request names.
     pub(super) async fn find(
         &self,
         scope: &Scope<'_>,

@@ -1,4 +1,4 @@
-//! The one path of every request that changes an existing VM or a volume.
+//! The common path of all requests that change an existing VM or a volume.
 //!
 //! ```text
 //!   permission --> idempotency --> plan --> admission --run, supersede--> one transaction
@@ -7,8 +7,8 @@
 //!                                   '----------------------------------------'
 //! ```
 //!
-//! Planning only reads. A request is checked against the state that the requests queued before it will produce, and again when
-//! its turn comes.
+//! Planning only reads. A request is validated against the state that the requests queued before it will
+//! produce, and is validated again when it leaves the queue.
 
 pub mod admission;
 mod kinds;
@@ -33,7 +33,8 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use uuid::Uuid;
 
-/// Requests a change of the VM or volume `name`. The response shows the resource as the change leaves it.
+/// Submits a change of the VM or volume `name`. The response shows the resource as it will be after the
+/// change.
 pub async fn request<T: DeserializeOwned>(
     app: &App,
     ctx: &OpContext,
@@ -47,6 +48,8 @@ pub async fn request<T: DeserializeOwned>(
     serde_json::from_value(response).map_err(|error| ApiError::internal("reading a response", error))
 }
 
+/// Plans the change, and then commits or queues it according to the admission table. Starts over if a record
+/// changed concurrently.
 #[hearth_service::boxed]
 async fn submit(
     app: &App,
@@ -70,7 +73,8 @@ async fn submit(
             caller: Some(ctx),
             id: Uuid::now_v7(),
         };
-        // The jobs first: one that leaves the queue meanwhile is then in the records.
+        // Read the jobs before the records. If a job leaves the queue in between, its change is then visible
+        // in the records instead of being missed.
         let jobs = store.jobs(Some(project)).await?;
         let earlier: Vec<_> = jobs.records().collect();
         let (ids, present) = change.find(scope, name).await?;
@@ -85,7 +89,7 @@ async fn submit(
         let mut admission = Admission::decide(store, &present, &earlier, planned.activity).await?;
         admission.wait_for_move(&present);
         admission.check(Verdict::Refuse, ErrorKind::FailedPrecondition)?;
-        // No job runs in a dry run, so its request takes its turn at once.
+        // Jobs do not run in a dry run, so the request is applied immediately instead of being queued.
         let obstacle = admission.first(Verdict::Queue).filter(|_| !store.is_dry_run());
         let (mut write_set, is_queued) = match obstacle {
             Some(obstacle) => (
@@ -94,6 +98,7 @@ async fn submit(
             ),
             None => (admission.cancelling(&jobs, operation)?, false),
         };
+        // The request runs now, ahead of the queued ones, so plan it again against the current state.
         if !is_queued && future.is_some() {
             planned = match change.plan(&cx, &present).await {
                 Err(_) if store.is_dry_run() => {
@@ -105,6 +110,7 @@ async fn submit(
                 planned => planned?,
             };
         }
+        // These guards fail if another job was queued after the admission decision.
         write_set.guards.extend(jobs.guards.iter().cloned());
         let write_set = write_set.and(once.write_set(&planned.response)?);
         let response = planned.response.take();
@@ -118,8 +124,9 @@ async fn submit(
     .await
 }
 
-/// During a live upgrade from an unsupported release, a server of that release would pass the change on, and its agent
-/// would ignore parts of it, or destroy a disk that belongs in the trash.
+/// Rejects the change if the subject's node runs an agent of an unsupported release. During a live upgrade
+/// from such a release, an old server would forward the change, and the agent would ignore parts of it or
+/// destroy a disk that belongs in the trash.
 async fn refuse_unsupported_agent(scope: &Scope<'_>, subject: &Subject) -> Result<(), ApiError> {
     let of_vm = subject.vm.as_ref().map(|vm| vm.record.value.placed.node.clone());
     let of_volume = || subject.volume.as_ref()?.value.volume.holder_node()?.parse().ok();
@@ -136,7 +143,8 @@ async fn refuse_unsupported_agent(scope: &Scope<'_>, subject: &Subject) -> Resul
     Ok(())
 }
 
-/// Commits an admitted change together with `extra`. False: plan again.
+/// Commits an admitted change together with `extra`. Returns `false` if the caller must plan again, because a
+/// record has changed or because a superseded migration or disk move had to be aborted first.
 async fn apply(
     app: &App,
     subject: &Subject,

@@ -1,4 +1,4 @@
-//! A change that is decided but not yet written.
+//! A change that has been planned but not committed yet, and the context for planning it.
 
 use super::Subject;
 use crate::{App, Scope, operation, wire};
@@ -16,6 +16,7 @@ use plasmavmc_store::{Store, power};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
+/// The request that a change is planned for.
 #[derive(Clone, Copy)]
 pub struct Context<'a> {
     pub app: &'a App,
@@ -23,24 +24,25 @@ pub struct Context<'a> {
     pub who: &'a str,
     /// `None` for a queued request, whose permissions were checked when it was accepted.
     pub caller: Option<&'a OpContext>,
-    /// The id of the operation, and of what it creates, so that both are the same when a queued request is planned again.
+    /// The id of the operation and of any resource that it creates. It stays the same when a queued request
+    /// is planned again.
     pub id: Uuid,
 }
 
 impl Context<'_> {
-    /// Begins the request's operation as the last one of `vm`.
+    /// Creates the request's operation and records it as the latest operation of `vm`.
     pub fn begin(&self, kind: OperationKind, vm: &mut VmRecord) -> OperationRecord {
         operation::begin_with_id(self.id, self.who, kind, vm, now_ms())
     }
 
-    /// The response that shows `record` in place of the one in `before`.
+    /// Returns the API response for the VM in `before`, with its record replaced by `record`.
     pub fn show(&self, before: &VmView, record: &VmRecord) -> Value {
         let mut after = before.clone();
         after.record.value.clone_from(record);
         json!(wire::vm(&after, &self.app.config().domain))
     }
 
-    /// A change that writes the VM's record and tells its node.
+    /// Plans a change that replaces the VM's record with `after` and notifies its node.
     pub(crate) fn rewrite(
         &self,
         activity: Activity,
@@ -60,20 +62,22 @@ impl Context<'_> {
     }
 }
 
+/// The result of planning a change: the writes to commit and the response to return.
 pub struct Planned {
     pub activity: Activity,
-    /// `None`: there is nothing to do, or an open operation is doing it.
+    /// `None` if there is nothing to do, or if an open operation is already doing it.
     pub operation: Option<OperationRecord>,
     /// The subject's records after the change.
     pub vm: Option<VmRecord>,
     pub volume: Option<VolumeRecord>,
-    /// All writes except that of the operation.
+    /// All writes except the one for the operation record.
     pub write_set: WriteSet,
     pub fail_points: [&'static str; 2],
     pub response: Value,
 }
 
 impl Planned {
+    /// Returns a plan that changes nothing.
     pub fn nothing(response: Value) -> Self {
         Self {
             activity: Activity::Metadata,
@@ -86,7 +90,8 @@ impl Planned {
         }
     }
 
-    /// False: something has changed since it was planned.
+    /// Commits the change, its operation and `extra` in one transaction. Returns `false` if a record has
+    /// changed since planning.
     #[hearth_service::boxed]
     pub async fn commit(self, store: &Store, subject: &Subject, extra: WriteSet) -> Result<bool, ApiError> {
         let mut write_set = self.write_set.and(extra);

@@ -1,4 +1,4 @@
-//! Queued requests. Each is a job that plans and commits its change when its turn comes.
+//! Queued requests. Each is a job that plans and commits its change once nothing blocks it.
 
 use super::admission::{Admission, activity_of};
 use super::{Change, Context, Planned, Subject, SubjectIds, apply};
@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use uuid::Uuid;
 
-/// Queued requests of one VM or volume.
+/// Maximum number of queued requests per VM or volume.
 const MAX_QUEUED: usize = 32;
 
 #[derive(Serialize, Deserialize)]
@@ -23,14 +23,15 @@ pub(super) struct QueuedRequest {
     pub(super) activity: Activity,
     change: Change,
     ids: SubjectIds,
-    /// Chainfire's cluster id, which a restore changes.
+    /// Chainfire's cluster id when the request was queued. Restoring Chainfire from a backup changes it.
     chainfire: u64,
     /// The exports that must succeed first, because the change destroys data.
     exports: Vec<Uuid>,
 }
 
 impl QueuedRequest {
-    /// `None` if the job is something else, was cancelled, or comes from a newer release.
+    /// Parses the request of a job. Returns `None` if the job is of another kind, was cancelled, or was
+    /// written by a newer release.
     pub(super) fn of(job: &JobRecord) -> Option<Self> {
         match (&job.task, &job.outcome) {
             (Task::Request { request, .. }, None) => serde_json::from_value(request.clone()).ok(),
@@ -39,7 +40,8 @@ impl QueuedRequest {
     }
 }
 
-/// The subject as its queued requests will leave it; `None` if it has none.
+/// Returns the subject as it will be after its queued requests have run, or `None` if there are none that can
+/// be planned.
 pub(super) async fn forecast(
     cx: &Context<'_>,
     ids: SubjectIds,
@@ -60,7 +62,7 @@ pub(super) async fn forecast(
             id: job.id,
             ..*cx
         };
-        // A request that will fail changes nothing.
+        // A request that cannot be planned will fail, and so changes nothing.
         planned.extend(request.change.plan(&cx, &subject).await.ok());
     }
     if planned.is_empty() {
@@ -69,7 +71,7 @@ pub(super) async fn forecast(
     Subject::read(store, project, ids, &planned).await.map(Some)
 }
 
-/// Whether the change discards data without keeping it in the trash.
+/// Returns whether the change discards data without keeping it in the trash.
 fn destroys_data(planned: &Planned) -> bool {
     match planned.activity {
         Activity::Delete => planned
@@ -84,7 +86,8 @@ fn destroys_data(planned: &Planned) -> bool {
     }
 }
 
-/// The writes that queue a request. Its response gets a warning, where it has a place for one.
+/// Returns the writes that queue a request. Also adds a warning to the planned response if that is a JSON
+/// object.
 pub(super) async fn enqueue(
     cx: &Context<'_>,
     change: &Change,
@@ -149,7 +152,8 @@ pub(super) async fn enqueue(
     Ok(job.queue_as(&operation)?)
 }
 
-/// A job for a change of a VM that the cluster itself requests. It is planned and checked when its turn comes.
+/// Builds the job for a VM change that the cluster itself requests. The change is planned and validated only
+/// when the job runs.
 pub async fn system_job(
     scope: &crate::Scope<'_>,
     who: &str,
@@ -177,7 +181,7 @@ pub async fn system_job(
     })
 }
 
-/// Completes "waiting for ...".
+/// Describes a blocking activity, as text that follows "waiting for".
 fn describe(busy: &Busy) -> String {
     let what = busy
         .operation
@@ -185,8 +189,10 @@ fn describe(busy: &Busy) -> String {
     format!("{what}: {}", busy.message)
 }
 
-/// What any job waits for, in words that follow "waiting for"; `None` if it may start. A job waits only for `earlier` jobs and
-/// for work that is already on the node, so no two wait for each other.
+/// Describes what a job of any kind is waiting for, as text that follows "waiting for". Returns `None` if the
+/// job may start.
+///
+/// A job waits only for earlier jobs and for work that is already on the node, so jobs cannot deadlock.
 #[hearth_service::boxed]
 pub(crate) async fn obstacle(
     store: &Store,
@@ -206,7 +212,7 @@ pub(crate) async fn obstacle(
     );
     let subject = Subject::read(store, job.project_id, ids, &[]).await?;
     let admission = Admission::decide(store, &subject, earlier, activity).await?;
-    // Waiting for these would not help: the job starts, and fails with the reason.
+    // Waiting for these activities would not help, so let the job start and fail with the reason.
     let is_final = |busy: &&Busy| {
         !busy.is_queued
             && matches!(
@@ -217,7 +223,8 @@ pub(crate) async fn obstacle(
     let obstacle = admission
         .first(Verdict::Queue)
         .or_else(|| admission.with(Verdict::Refuse).find(|busy| !is_final(busy)));
-    // A queued request lets its predecessor finish instead of superseding it.
+    // A queued request waits for the previous operation instead of superseding it, unless it is a stop or a
+    // deletion.
     let unsettled = admission
         .unsettled
         .filter(|_| request.is_some() && !matches!(activity, Activity::Stop | Activity::Delete));
@@ -226,7 +233,8 @@ pub(crate) async fn obstacle(
         .or(unsettled.map(|id| format!("operation {id}"))))
 }
 
-/// Commits a queued request and deletes its job. Its operation then continues as that of any other request.
+/// Commits a queued request and deletes its job in one transaction, so the change is applied at most once.
+/// The operation then continues like that of a request that was never queued.
 #[hearth_service::boxed]
 pub async fn run(job: &Job) -> Result<Option<Success>, ApiError> {
     let store = job.store();
@@ -235,7 +243,7 @@ pub async fn run(job: &Job) -> Result<Option<Success>, ApiError> {
     let request = QueuedRequest::of(record)
         .ok_or_else(|| precondition("a newer release queued this request").hint("repeat it"))?;
     if store.cluster(None).await?.chainfire != request.chainfire {
-        // It may have run or been cancelled since the backup.
+        // The request may already have run or been cancelled after Chainfire's backup was taken.
         return Err(
             precondition("Chainfire was restored after the request was queued")
                 .hint("repeat it if it is still needed"),
@@ -281,7 +289,8 @@ pub async fn run(job: &Job) -> Result<Option<Success>, ApiError> {
         }
         let mut admission = Admission::decide(store, &subject, &[], planned.activity).await?;
         admission.wait_for_move(&subject);
-        // A hold that did not refuse the request belongs to a later restore, which waits for it.
+        // A hold that did not exist when the request was admitted belongs to a later restore, which is
+        // waiting for this request. It blocks only a start.
         admission
             .current
             .retain(|busy| busy.activity != Activity::Hold || planned.activity == Activity::Start);

@@ -1,4 +1,4 @@
-//! The VM and the volume that a request or job is about.
+//! The subject of a request or job: the VM, the volume, or both, that it acts on.
 
 use super::Planned;
 use crate::jobs::precondition;
@@ -11,7 +11,7 @@ use plasmavmc_store::vm::VmView;
 use plasmavmc_store::{Store, Stored, keys, unchanged};
 use serde::{Deserialize, Serialize};
 
-/// A queued request keeps ids, so that it never acts on a later resource of the same name.
+/// Identifies a subject by id, so that a queued request never acts on a later resource of the same name.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct SubjectIds {
     pub vm: Option<VmId>,
@@ -20,7 +20,7 @@ pub struct SubjectIds {
 
 #[derive(Clone, Default)]
 pub struct Subject {
-    /// The VM that was named, or else the one that the volume is attached to.
+    /// The VM that the request names, or else the VM that the volume is attached to.
     pub vm: Option<VmView>,
     pub volume: Option<Stored<VolumeRecord>>,
 }
@@ -33,7 +33,8 @@ impl Subject {
         }
     }
 
-    /// Reads the records, and replaces them with those that the `planned` changes will write.
+    /// Reads the subject's records. A record that one of the `planned` changes writes is replaced with its
+    /// last planned version.
     #[hearth_service::boxed]
     pub(crate) async fn read(
         store: &Store,
@@ -79,7 +80,7 @@ impl Subject {
         self.vm.as_ref().map(|vm| vm.record.value.id)
     }
 
-    /// The volume, and those of the VM.
+    /// Returns the ids of the subject's volume and of all volumes attached to its VM.
     pub(super) fn volume_ids(&self) -> Vec<VolumeId> {
         let attached = self
             .vm
@@ -96,7 +97,7 @@ impl Subject {
             || self.volume_ids().iter().any(|id| job.volumes.contains(id))
     }
 
-    /// These hold while the records are as they were read.
+    /// Returns guards that fail if one of the records has changed since it was read.
     pub fn guards(&self) -> Vec<Compare> {
         let vm = self.vm.iter().map(|VmView { record, .. }| {
             unchanged(

@@ -1,4 +1,4 @@
-//! Cancelling an operation: a job, a migration or a disk move.
+//! Cancels operations: jobs, migrations and disk moves.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::{OpContext, ResourceRef, Role};
@@ -12,7 +12,8 @@ use plasmavmc_store::{Store, Stored, retry};
 use super::precondition;
 use crate::{App, drain, operation_list, wire};
 
-/// Returns the operation as it was. It fails once its work has stopped. Without a project, it is one of the cluster.
+/// Cancels an operation and returns its state before the cancellation. The operation is marked as failed once
+/// its work has stopped. If `project` is `None`, `id` refers to a cluster-wide operation.
 pub async fn cancel(
     app: &App,
     ctx: &OpContext,
@@ -33,7 +34,7 @@ pub async fn cancel(
     .await
 }
 
-/// As [`cancel`], but only a job is found.
+/// Like [`cancel`], but returns `NotFound` unless the operation belongs to an unfinished job.
 pub async fn cancel_job(app: &App, ctx: &OpContext, project: &str, id: &str) -> Result<Operation, ApiError> {
     let (scope, operation) = operation_list::find(app, ctx, Some(project), id).await?;
     if scope.store.job_of(&operation).await?.is_none() {
@@ -51,7 +52,8 @@ pub(crate) enum Cancellation {
 }
 
 impl Cancellation {
-    /// Fails unless the caller can cancel the operation now.
+    /// Finds the work behind an operation. Fails if it cannot be cancelled now or the caller lacks the
+    /// permission.
     pub(crate) async fn plan(
         store: &Store,
         ctx: &OpContext,
@@ -115,6 +117,7 @@ impl Cancellation {
         Ok(Self::Migration(Box::new(vm)))
     }
 
+    /// Returns `false` if the record has changed since [`Self::plan`] read it.
     async fn commit(self, store: &Store, ctx: &OpContext) -> Result<bool, ApiError> {
         let reason = format!("cancelled by {}", ctx.actor().name());
         Ok(match self {

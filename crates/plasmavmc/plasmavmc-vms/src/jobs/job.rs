@@ -1,4 +1,4 @@
-//! A job as its executor sees it: its progress, its guards and its end.
+//! The handle through which an executor reports a job's progress, guards its writes and ends it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -20,15 +20,15 @@ use crate::{App, Scope};
 
 const PROGRESS_PERIOD_MS: u64 = 2000;
 
-/// A job's result, and the changes that take effect together with it.
+/// A successful job's result message, and the writes that are committed together with it.
 pub type Success = (String, WriteSet);
 
 #[derive(Clone)]
 pub struct Job {
     pub app: App,
-    /// Holds while this server is the one that runs the job.
+    /// A guard that holds only while this server is responsible for the job.
     pub leader: Compare,
-    /// As it was when the attempt began.
+    /// The job's record as of the start of the current attempt.
     pub record: JobRecord,
     reported_at_ms: Arc<AtomicI64>,
 }
@@ -59,20 +59,21 @@ impl Job {
         }
     }
 
-    /// The job's VM, if it exists.
+    /// Returns the job's VM, if it exists.
     pub async fn find_vm(&self) -> Result<Option<VmView>, ApiError> {
         let Some(vm) = self.record.vm else { return Ok(None) };
         Ok(self.store().vm(self.record.project_id, vm).await?)
     }
 
-    /// The job's VM; an error if it is being deleted.
+    /// Returns the job's VM, or an error if it no longer exists or is being deleted.
     pub async fn vm(&self) -> Result<VmView, ApiError> {
         let view = self.find_vm().await?;
         view.filter(|view| view.record.value.desired != Desired::Deleted)
             .ok_or_else(|| precondition("the VM was deleted"))
     }
 
-    /// The VM that the job holds, unless it is being deleted. An import creates its VM before its record names it.
+    /// Returns the VM on which the job has a hold, unless it is being deleted. This searches by hold because
+    /// an import creates its VM before the job's record refers to it.
     pub(crate) async fn held_vm(&self) -> Result<Option<Stored<VmRecord>>, ApiError> {
         let vms = self
             .store()
@@ -89,7 +90,7 @@ impl Job {
         let key = self.record.key();
         let (job, operation) =
             tokio::try_join!(store.get(&key), store.operation(record.project_id, record.id))?;
-        // An older server may have ended and expired it.
+        // A server of an older release may have ended the operation and deleted its record.
         let operation = operation.unwrap_or_else(|| Stored {
             value: record.operation(&record.project),
             revision: 0,
@@ -100,7 +101,8 @@ impl Job {
         ))
     }
 
-    /// Guards that let a transaction pass only while this server runs the job and nobody has cancelled it.
+    /// Returns guards under which a transaction succeeds only while this server runs the job and the job has
+    /// not been cancelled.
     pub async fn guards(&self) -> Result<Vec<Compare>, ApiError> {
         self.guards_at(&self.records().await?.0)
     }
@@ -115,19 +117,20 @@ impl Job {
         }
     }
 
-    /// Changes the job and its operation together with `extra`, unless the job has an outcome by now. Returns the new record.
+    /// Applies `change` to the job and its operation, and commits them together with `extra`. Returns the new
+    /// job record. Fails if the job already has an outcome.
     #[hearth_service::boxed]
     pub async fn update(&self, extra: WriteSet, change: &Update<'_>) -> Result<JobRecord, ApiError> {
         let (before, operation) = self.records().await?;
         let mut job = before.value.clone();
         let mut next = operation.value.clone();
         if !next.is_open() && matches!(job.task, Task::Request { .. }) {
-            // The user was told that it has ended, so it must not run later.
+            // The user has already seen the operation end, so the request must not run later.
             job.outcome = Some(Err(
                 "an older server ended the queued request; repeat it".to_owned()
             ));
         } else if !next.is_open() {
-            // An older server has given up on an operation that it does not know.
+            // A server of an older release ended the operation because it does not know its kind. Reopen it.
             next.state = OperationState::Pending;
             next.error = None;
             next.ended_at_ms = None;
@@ -140,7 +143,7 @@ impl Job {
             all.writes.push(encode(&job.key(), &job)?);
         }
         if !all.writes.is_empty() && !self.store().commit("updating a job", all).await? {
-            // A cancellation is reported as such.
+            // Report a cancellation as a cancellation, not as contention.
             return self.guards().await.and_then(|_| Err(contended()));
         }
         Ok(job)
@@ -164,7 +167,8 @@ impl Job {
         self.update(WriteSet::default(), &change).await.map(drop)
     }
 
-    /// Reports a copy's progress now and then; `total_bytes` is 0 if unknown. A failure to do so does not interrupt the copy.
+    /// Reports the progress of a copy, at most once per `PROGRESS_PERIOD_MS`. `total_bytes` is 0 if the total
+    /// is unknown. Errors are ignored so that they do not interrupt the copy.
     pub async fn progress(&self, step: &str, done_bytes: u64, total_bytes: u64) {
         if now_ms().abs_diff(self.reported_at_ms.load(Ordering::Relaxed)) >= PROGRESS_PERIOD_MS {
             let detail = match done_bytes.saturating_mul(100).checked_div(total_bytes) {
@@ -176,7 +180,8 @@ impl Job {
         }
     }
 
-    /// Comes before the step that makes the result visible. Fails if the job was cancelled.
+    /// Marks the job as committing. Call this before the step that makes the result visible. Fails if the job
+    /// was cancelled.
     pub async fn begin_commit(&self) -> Result<(), ApiError> {
         self.store().fail_points().reach("job.copied").await;
         self.update(WriteSet::default(), &|job, _| job.committing = true)
@@ -185,20 +190,20 @@ impl Job {
         Ok(())
     }
 
-    /// Records that the commit was refused and has changed nothing.
+    /// Clears the committing mark, after a commit was rejected without changing anything.
     pub(crate) async fn abandon_commit(&self) -> Result<(), ApiError> {
         self.update(WriteSet::default(), &|job, _| job.committing = false)
             .await
             .map(drop)
     }
 
-    /// Ends the job together with `extra`, and deletes the VM of an unfinished import.
+    /// Ends the job, commits `extra`, and deletes the VM of an unfinished import.
     pub(super) async fn finish(&self, outcome: Outcome, extra: WriteSet) -> Result<(), ApiError> {
         let extra = extra.and(crate::vm_import::discard_unfinished(self).await?);
         self.end(outcome, JobRecord::data_after_failure, extra).await
     }
 
-    /// Deletes the job's record and ends its operation, together with `extra`.
+    /// Deletes the job's record, ends its operation and commits `extra`, in one transaction.
     pub(super) async fn end(
         &self,
         outcome: Outcome,

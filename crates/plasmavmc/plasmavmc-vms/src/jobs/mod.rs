@@ -1,4 +1,4 @@
-//! Jobs: all long work that the control plane does itself, and requests that wait for their turn.
+//! Jobs: long-running work that the control plane does itself, and queued requests.
 //!
 //! ```text
 //!   queued --> running --result, error or cancellation--> outcome set --clean-up--> record deleted, operation ended
@@ -6,8 +6,8 @@
 //!                '--' a transient error, or the leader died: started again
 //! ```
 //!
-//! Every step can be repeated, and reads from the job's record how far an earlier attempt came. A [`Transfer`] is carried out by
-//! its HTTP request, and fails when that ends.
+//! Every step is idempotent, and reads the progress of earlier attempts from the job's record. A [`Transfer`]
+//! is the exception: its HTTP request executes it, and it fails if that request ends early.
 
 pub mod cancel;
 mod job;
@@ -27,10 +27,10 @@ use uuid::Uuid;
 pub use self::job::{Job, Success};
 pub use self::transfer::Transfer;
 
-/// Unfinished backup jobs that a project may have, and likewise image jobs.
+/// Maximum number of unfinished backup jobs per project. The same limit applies separately to image jobs.
 pub const MAX_JOBS: usize = 100;
 
-/// Stands for the whole cluster where a job or an operation has a project.
+/// Returns the pseudo-project that owns cluster-wide jobs and operations.
 #[expect(clippy::expect_used, reason = "the name is a constant")]
 pub fn cluster() -> ProjectRef {
     ProjectRef {
@@ -40,7 +40,7 @@ pub fn cluster() -> ProjectRef {
     }
 }
 
-/// A job without a VM or volumes.
+/// Creates the record of a job that refers to no VM or volume.
 pub fn new_job(project: &ProjectRef, who: &str, task: Task) -> JobRecord {
     JobRecord {
         version: VERSION,
@@ -62,7 +62,8 @@ pub fn new_job(project: &ProjectRef, who: &str, task: Task) -> JobRecord {
     }
 }
 
-/// Follows a job from `revision` on until its record is deleted or passes `until`. Returns the job's error, if it has one.
+/// Watches a job after `revision` until its record is deleted or satisfies `until`. Returns the job's error
+/// if it failed.
 pub async fn wait(
     store: &Store,
     job: &JobRecord,
@@ -116,7 +117,7 @@ pub fn contended() -> ApiError {
     ApiError::new(ErrorKind::Unavailable, "too many concurrent changes").hint("try again")
 }
 
-/// An error with its hint, as one line.
+/// Formats an error and its hint as one line.
 pub fn describe(error: &ApiError) -> String {
     match &error.hint {
         Some(hint) => format!("{}; {hint}", error.message),

@@ -1,4 +1,5 @@
-//! The job runner, a task of the leader: it starts what the records ask for, and stops what was cancelled.
+//! The job runner, a background task on the leader. It starts a worker for each job that is ready, and stops
+//! the workers of cancelled jobs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,23 +23,27 @@ use crate::change::queue;
 
 const RETRY: Duration = Duration::from_secs(2);
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
-/// Transient errors after which a job fails. The pauses between them add up to about three minutes.
+/// Number of transient errors after which a job fails. The delays between them add up to about three minutes.
 const MAX_ERRORS: u32 = 10;
-/// Each attempt at a cluster backup copies everything again.
+/// Lower limit for cluster backups, because each attempt copies everything again.
 const MAX_CLUSTER_BACKUP_ERRORS: u32 = 6;
-/// Half a minute of pauses, because a request waits for the image.
+/// Lower limit for image jobs, because a request is waiting. The delays add up to half a minute.
 const MAX_IMAGE_ERRORS: u32 = 6;
-/// Starts of a job that copies everything again each time, and may be what stops its server.
+/// Maximum number of starts of a job that copies everything again each time. Such a job may itself be what
+/// crashes the server.
 const MAX_STARTS: u32 = 6;
-/// Backups that run at once. As many restores and verifications run beside them, so neither kind waits for the other.
+/// Maximum number of concurrent backups. Restores and verifications share a separate limit of the same size,
+/// so that they never wait for backups or vice versa.
 const MAX_RUNNING: usize = 3;
 
-/// Does the work of each kind of job. Both futures may be dropped at any point, and are then started again.
+/// Executes jobs of every kind. Both futures may be dropped at any await point, and are then started again.
 pub trait Executor: Send + Sync {
-    /// `None`: the executor has deleted the job's record, and something else ends its operation.
+    /// Makes one attempt at the job. Returns `None` if the executor has deleted the job's record itself; the
+    /// operation is then ended elsewhere.
     fn attempt<'a>(&'a self, job: &'a Job) -> BoxFuture<'a, Result<Option<Success>, ApiError>>;
 
-    /// Removes what a job with an outcome no longer needs. Returns what is written together with its end.
+    /// Releases the resources of a job that has an outcome. Returns the writes to commit when the job is
+    /// ended.
     fn clean_up<'a>(
         &'a self,
         job: &'a Job,
@@ -62,7 +67,7 @@ struct Shared {
 
 struct Worker {
     is_clean_up: bool,
-    /// Dropping this stops the work.
+    /// Dropping this guard cancels the worker.
     stop: Option<DropGuard>,
     ended: CancellationToken,
 }
@@ -89,7 +94,8 @@ pub fn task(app: &App, term: &Term, executor: Box<dyn Executor>) -> BackgroundTa
 
 impl Runner {
     async fn pass(&mut self) -> PassResult {
-        // Before the records are read, so that they include all that finished work has written.
+        // Remove finished workers before reading the records, so that the records include everything those
+        // workers wrote.
         self.running.retain(|_, worker| !worker.ended.is_cancelled());
         let jobs = self.app.store().jobs(None).await?;
         let restored_revision = self.app.store().cluster(None).await?.restored_revision;
@@ -105,7 +111,8 @@ impl Runner {
         failure.map_or(Ok(next), Err)
     }
 
-    /// Returns whether the job waits for other work.
+    /// Starts, stops or cleans up one job as its record requires. Returns whether the job is waiting for
+    /// other work.
     async fn advance(
         &mut self,
         record: &JobRecord,
@@ -118,6 +125,7 @@ impl Runner {
             }
             return Ok(false);
         }
+        // A transfer whose HTTP request is still alive is executed by that request.
         if jobs.owned.contains(&record.id) {
             return Ok(false);
         }
@@ -135,7 +143,7 @@ impl Runner {
             && let Some(obstacle) = queue::obstacle(job.store(), record, &jobs.before(record)).await?
         {
             return match job.report_obstacle(&obstacle).await {
-                // It was cancelled meanwhile, which wakes the runner.
+                // The job was cancelled concurrently. That write wakes the runner again.
                 Err(error) if error.kind == ErrorKind::FailedPrecondition => Ok(false),
                 reported => reported.map(|()| true),
             };
@@ -204,6 +212,7 @@ impl Shared {
             };
             job.step("retrying", Some(error.message)).await?;
             sleep(pause).await;
+            // A retry in this process counts as a restart of the job only once.
             attempts = attempts.max(2);
         }
     }
@@ -233,18 +242,18 @@ impl Shared {
     }
 }
 
-/// Counts an error, and returns the pause before the next attempt. `None`: the job fails.
+/// Counts an error and returns the delay before the next attempt, or `None` if the job should fail.
 fn retry_after(job: &JobRecord, error: ErrorKind, errors: &mut u32) -> Option<Duration> {
     let max_errors = match job.task {
         Task::ClusterRestore { .. } => return (error != ErrorKind::DataLoss).then_some(RETRY),
         Task::Drain { .. } => return (error != ErrorKind::FailedPrecondition).then_some(RETRY),
-        // Waiting for a repository's lock is not an error, however long it takes.
+        // Waiting for a repository's lock does not count as an error, however long it takes.
         Task::Backup(_) | Task::Verify | Task::Restore(_) | Task::ClusterBackup { .. }
             if error == ErrorKind::Conflict =>
         {
             return Some(RETRY);
         }
-        // A request is waiting for the response.
+        // Fail immediately, because the original request is still waiting for the response.
         Task::DownloadImage { .. } if job.attempts == 1 => return None,
         Task::CreateImage { .. } => MAX_IMAGE_ERRORS,
         Task::ClusterBackup { .. } => MAX_CLUSTER_BACKUP_ERRORS,

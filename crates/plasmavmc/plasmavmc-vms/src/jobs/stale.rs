@@ -1,7 +1,8 @@
-//! Restores and imports that a restore of Chainfire has brought back.
+//! Handles restore and import jobs that reappear when Chainfire is restored from a backup.
 //!
-//! Such a job may have finished after the backup was taken, and its VM may have been in use since. Running it again would overwrite
-//! the disks, and its clean-up would delete the VM. It therefore fails, and only releases the VM.
+//! Such a job may have finished after the backup was taken, and its VM may have been in use since. Running
+//! the job again would overwrite the disks, and its clean-up would delete the VM. The job is therefore failed
+//! without clean-up, and only its hold on the VM is released.
 
 use hearth_service::error::ApiError;
 use plasmavmc_store::backups::Purpose;
@@ -14,7 +15,7 @@ use super::Job;
 const ERROR: &str = "interrupted by a restore of Chainfire, so its result is unknown; the VM and its disks are kept as they are: \
     check its data, and repeat the request if necessary";
 
-/// Whether the rest of the job can overwrite or delete a user's disks.
+/// Returns whether continuing the job could overwrite or delete a user's disks.
 pub(super) fn is_destructive(job: &JobRecord) -> bool {
     match &job.task {
         _ if matches!(job.outcome, Some(Ok(_))) => false,
@@ -23,10 +24,11 @@ pub(super) fn is_destructive(job: &JobRecord) -> bool {
     }
 }
 
+/// Fails the job and releases its hold on the VM, leaving the disks untouched.
 pub(super) async fn abandon(job: &Job) -> Result<(), ApiError> {
     let mut release = WriteSet::default();
     if let Some(before) = job.held_vm().await? {
-        // The generation stays, so that the record still catches up with a node that is ahead of it.
+        // Do not bump the generation, so that the record can still catch up with a node that has a newer one.
         let mut vm = before.value.clone();
         vm.hold = None;
         release = rewriting(&before, &vm)?;

@@ -1,6 +1,7 @@
-//! Uploads and downloads: jobs that their HTTP request carries out.
+//! Uploads and downloads: jobs that are executed by their HTTP request instead of the runner.
 //!
-//! The request holds a key under a lease. If that key goes before the job has ended, the runner ends the job as interrupted.
+//! The request keeps an owner key alive under a lease. If the key disappears before the job has ended, for
+//! example because the server crashed, the runner fails the job as interrupted.
 
 use std::time::Duration;
 
@@ -27,13 +28,13 @@ const QUEUE_POLL: Duration = Duration::from_millis(200);
 
 pub struct Transfer {
     pub job: Job,
-    /// A revision at which the job had no outcome.
+    /// A revision at which the job had no outcome yet. The watch for cancellation starts here.
     revision: i64,
     _lease: DropGuard,
 }
 
 impl Transfer {
-    /// Queues the job, and waits for its turn.
+    /// Queues the job and waits until nothing blocks it.
     #[hearth_service::boxed]
     pub async fn begin(app: &App, record: JobRecord, subject: &Name) -> Result<Self, ApiError> {
         let store = app.store();
@@ -67,7 +68,7 @@ impl Transfer {
         })
     }
 
-    /// Returns once the job was cancelled or has lost its lease.
+    /// Waits until the job is cancelled or loses its lease, and returns the corresponding error.
     #[hearth_service::boxed]
     pub async fn cancelled(&self) -> ApiError {
         let ended = wait(self.job.store(), &self.job.record, self.revision, |job| {
@@ -83,7 +84,7 @@ impl Transfer {
         })
     }
 
-    /// Runs a part of the transfer. If that fails or the job is cancelled, the job ends.
+    /// Runs one part of the transfer. Ends the job with an error if the work fails or the job is cancelled.
     pub async fn run<T>(&self, work: BoxFuture<'_, Result<T, ApiError>>) -> Result<T, ApiError> {
         let error = tokio::select! {
             result = work => match result {
@@ -96,7 +97,8 @@ impl Transfer {
         Err(error)
     }
 
-    /// Outlasts an election in Chainfire, after which a finished transfer would otherwise count as interrupted.
+    /// Ends the job with `outcome`. Retries for long enough to outlast a Chainfire leader election, which
+    /// would otherwise make a finished transfer count as interrupted.
     #[hearth_service::boxed]
     pub async fn end(&self, outcome: Result<String, String>) {
         let deadline = Instant::now() + Duration::from_secs(LEASE_S.unsigned_abs());
@@ -111,7 +113,7 @@ impl Transfer {
     }
 }
 
-/// A lease that is renewed until the guard is dropped.
+/// Acquires a lease that is renewed until the returned guard is dropped.
 async fn hold_lease(app: &App) -> Result<(i64, DropGuard), ApiError> {
     let client = app.store().client().clone();
     let lease = client

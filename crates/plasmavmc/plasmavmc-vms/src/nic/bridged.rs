@@ -1,4 +1,5 @@
-//! Ports on bridged networks. A project must not be able to take the address of one of the LAN's own hosts.
+//! Validation and address assignment for ports on bridged networks. A project must never be able to take the
+//! address of another host on the LAN.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use plasmavmc_core::bridged_port::Grants;
@@ -12,7 +13,8 @@ use plasmavmc_store::unchanged;
 use crate::Scope;
 use crate::vm::invalid;
 
-/// The bridged network of this name, if it is offered to the project, with the guard that it stays as it is.
+/// Looks up a bridged network that is offered to the project. Also returns a guard that fails if the bridges
+/// change.
 pub async fn offered(scope: &Scope<'_>, name: &str) -> Result<Option<(VmNetwork, WriteSet)>, ApiError> {
     let bridges = scope.store.bridges().await?;
     let mut networks = bridges.value.networks.iter();
@@ -50,8 +52,11 @@ fn not_static(address: std::net::IpAddr, grants: &Grants, network: &str) -> ApiE
     })
 }
 
-/// Checks what a port asks for, and did not have `before`, against its network's current grants. Returns the guard that they stay.
-/// The node checks them too, so a withdrawn grant need not block other changes.
+/// Checks a port's static addresses, trunk VLANs and unfiltered mode against its network's current grants.
+/// Returns a guard that fails if the grants change.
+///
+/// Only settings that are new since `before` are checked. The node enforces the grants too, so a withdrawn
+/// grant does not need to block unrelated changes.
 pub(super) async fn check_grants(
     scope: &Scope<'_>,
     port: &Port,
@@ -110,7 +115,7 @@ pub(super) async fn check_grants(
     })
 }
 
-/// Checks the addresses that a user has chosen.
+/// Checks the port's user-specified IP and MAC addresses against the bridge.
 pub(super) fn check(port: &Port, bridge: &VmBridge) -> Result<(), ApiError> {
     let options = &port.options;
     let has_custom_mac = options.mac.is_some_and(|mac| !mac.is_bridged())
@@ -142,7 +147,7 @@ pub(super) fn check(port: &Port, bridge: &VmBridge) -> Result<(), ApiError> {
     }
 }
 
-/// Gives a port a MAC address, and an address unless the LAN assigns it.
+/// Assigns a MAC address to a port that has none, and an IP address unless the LAN's DHCP server assigns it.
 pub(super) async fn assign(scope: &Scope<'_>, port: &mut Port, bridge: &VmBridge) -> Result<(), ApiError> {
     port.options
         .mac

@@ -1,4 +1,4 @@
-//! The NICs of a VM that is made from another: a clone, or a restore from a backup.
+//! Derives the NICs of a cloned VM, or of a VM restored from a backup, from those of the original.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::VmId;
@@ -10,7 +10,8 @@ use plasmavmc_store::records::VmRecord;
 use super::draft::{self, Draft};
 use crate::{App, Scope};
 
-/// The same NICs in the same networks, but with new addresses and MAC addresses, and without allowed addresses.
+/// Returns the NICs of a clone: the same as the source's and in the same networks, but with new IP and MAC
+/// addresses and no allowed addresses.
 pub(crate) async fn for_clone(app: &App, scope: &Scope<'_>, source: &VmRecord) -> Result<Draft, ApiError> {
     let mut config = source.config();
     config.nics = config.nics.iter().map(without_identity).collect();
@@ -26,7 +27,8 @@ fn without_identity(nic: &NicCreate) -> NicCreate {
     bare
 }
 
-/// Removes from a backup's NICs what a new VM cannot have here, with a warning for each.
+/// Adapts a backup's NICs to this project. Drops each NIC or setting that a new VM could not have, and adds a
+/// warning for it.
 pub async fn fit_restored(
     app: &App,
     scope: &Scope<'_>,
@@ -55,6 +57,7 @@ pub async fn fit_restored(
             ));
             continue;
         }
+        // Restore the settings one at a time, so that an unavailable one does not affect the others.
         for part in [
             "address",
             "IPv6 address",
@@ -86,7 +89,7 @@ pub async fn fit_restored(
     Ok(())
 }
 
-/// Why a new VM cannot have this NIC.
+/// Returns the reason why a new VM could not have this NIC, or `None` if it could.
 async fn obstacle_to(app: &App, scope: &Scope<'_>, nic: &NicCreate) -> Result<Option<String>, ApiError> {
     let checked = async {
         let mut draft = Draft::default();

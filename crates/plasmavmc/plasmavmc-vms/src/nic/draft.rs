@@ -1,4 +1,5 @@
-//! From a request to ports: validation, networks, addresses and claims. Creation, cloning, restores and hot-plug all use it.
+//! Turns NIC requests into ports: validates them, looks up their networks, and assigns and claims their
+//! addresses. VM creation, cloning, restores and hot-plug all use this module.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -26,16 +27,16 @@ use crate::create::choose_address;
 use crate::vm::invalid;
 use crate::{App, Scope, identity};
 
-/// Random addresses that are tried before the list of those taken is read.
+/// Number of random addresses to try before reading the full list of addresses in use.
 const BLIND_ADDRESSES: usize = 4;
 
-/// Validated ports, of which only those with a chosen address have one yet.
+/// Validated ports that are not attached to a VM yet. Only those with a user-specified address have one.
 #[derive(Debug, Default)]
 pub struct Draft {
     pub ports: Vec<Port>,
-    /// The NICs of the VM that a new one is restored from.
+    /// The original VM's NICs, if the new VM is a restore.
     pub saved: Vec<SavedNic>,
-    /// That their networks stay as they are.
+    /// Guards that fail if one of the ports' networks changes.
     guards: WriteSet,
 }
 
@@ -43,7 +44,7 @@ fn value<T: std::str::FromStr<Err = NicValueError>>(text: &str) -> Result<T, Api
     text.parse().map_err(|error| crate::create::refused(&error))
 }
 
-/// `None` for 0.
+/// Validates an MTU. Returns `None` for 0, which means unset.
 pub fn mtu(mtu: u16) -> Result<Option<u16>, ApiError> {
     if mtu > 0 && !MTU_RANGE.contains(&mtu) {
         let (least, most) = MTU_RANGE.into_inner();
@@ -52,7 +53,7 @@ pub fn mtu(mtu: u16) -> Result<Option<u16>, ApiError> {
     Ok((mtu > 0).then_some(mtu))
 }
 
-/// `None` for 0.
+/// Validates a rate limit. Returns `None` for 0, which means no limit.
 pub(super) fn rate(bits_per_second: u64) -> Result<Option<u64>, ApiError> {
     if bits_per_second > 0 && !RATE_RANGE.contains(&bits_per_second) {
         return Err(
@@ -109,7 +110,7 @@ fn options(request: &NicCreate) -> Result<PortOptions, ApiError> {
     })
 }
 
-/// The index that a new NIC gets, given those in use.
+/// Returns the index for a new NIC: the requested one if it is free, or else the lowest free secondary index.
 pub(super) fn free_index(requested: Option<u8>, used: &BTreeSet<u8>) -> Result<u8, ApiError> {
     match requested {
         Some(index) if index >= MAX_NICS => {
@@ -127,7 +128,7 @@ pub(super) fn free_index(requested: Option<u8>, used: &BTreeSet<u8>) -> Result<u
     }
 }
 
-/// Every NIC of a new VM with its index, NIC 0 first.
+/// Returns all NICs of a new VM with their indexes, starting with NIC 0.
 fn numbered(config: &VmConfig) -> Result<Vec<(u8, NicCreate)>, ApiError> {
     let mut used = BTreeSet::new();
     for index in config.nics.iter().filter_map(|nic| nic.index) {
@@ -161,7 +162,7 @@ fn numbered(config: &VmConfig) -> Result<Vec<(u8, NicCreate)>, ApiError> {
 }
 
 impl Draft {
-    /// The ports of a new VM.
+    /// Validates the NICs of a new VM.
     pub async fn of_vm(app: &App, scope: &Scope<'_>, config: &VmConfig) -> Result<Self, ApiError> {
         let mut draft = Self::default();
         for (index, request) in numbered(config)? {
@@ -171,7 +172,7 @@ impl Draft {
         Ok(draft)
     }
 
-    /// Adds one port.
+    /// Validates one NIC request and adds its port.
     pub(super) async fn add(
         &mut self,
         app: &App,
@@ -193,7 +194,7 @@ impl Draft {
             security_groups,
             options,
         };
-        // Placement must know that it is dual-stack; `assign` sets the final address.
+        // The scheduler must know that the port is dual-stack. `assign` sets the final address later.
         port.derive_ipv6(app.config().routed_network6);
         port.options.bridged.static_ipv4 =
             request.address.is_some() && port.bridge().is_some_and(|bridge| bridge.addresses.is_none());
@@ -205,12 +206,12 @@ impl Draft {
         Ok(())
     }
 
-    /// The features that a node needs for these ports.
+    /// Returns the features that a node needs for these ports.
     pub fn features(&self) -> BTreeSet<String> {
         self.ports.iter().flat_map(Port::features).collect()
     }
 
-    /// Gives each port an address and puts it into `vm`. Returns the guards of their networks.
+    /// Assigns an address to each port and adds the port to `vm`. Returns the guards on their networks.
     pub(super) async fn assign(
         self,
         app: &App,
@@ -231,7 +232,8 @@ impl Draft {
         Ok(self.guards)
     }
 
-    /// Gives a new VM its ports. Returns what goes into its transaction, which itself claims the address of NIC 0.
+    /// Adds the ports to a new VM. Returns the guards and claims for the transaction that creates it. They
+    /// exclude the address of NIC 0, which that transaction claims itself.
     pub async fn give(self, app: &App, scope: &Scope<'_>, vm: &mut VmRecord) -> Result<WriteSet, ApiError> {
         let write_set = self.assign(app, scope, vm).await?;
         check_ranges_free(scope, vm.id, &vm.ports()).await?;
@@ -247,7 +249,8 @@ impl Draft {
     }
 }
 
-/// A free address in the port's network.
+/// Chooses an unclaimed address in the port's network. The address is not reserved until its claim is
+/// committed.
 async fn free_address(
     app: &App,
     scope: &Scope<'_>,
@@ -273,7 +276,8 @@ async fn free_address(
     choose_address(app, subnet, mode, &taken)
 }
 
-/// Takes and releases claims. The error does not say who has an address: that may be another tenant.
+/// Returns the writes that change a VM's claims from `before` to `after`. A conflict error does not name the
+/// current owner, who may be another tenant.
 pub(super) async fn claim(
     scope: &Scope<'_>,
     vm: VmId,
@@ -290,7 +294,7 @@ pub(super) async fn claim(
     })
 }
 
-/// Checks a port's chosen and allowed addresses against its network.
+/// Checks a port's fixed address and allowed addresses against its network.
 pub fn check_addresses(app: &App, port: &Port) -> Result<(), ApiError> {
     if let Some(bridge) = port.bridge() {
         return bridged::check(port, bridge);
@@ -334,7 +338,8 @@ pub fn check_addresses(app: &App, port: &Port) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Checks the ports of one VM against each other.
+/// Checks that the ports of one VM use different networks and MAC addresses, and stay within the limit of
+/// allowed addresses.
 pub(super) fn check_together(ports: &[Port]) -> Result<(), ApiError> {
     if ports.iter().map(|port| port.options.allowed.len()).sum::<usize>() > MAX_ALLOWED_ADDRESSES {
         return Err(too_many_allowed());
@@ -356,7 +361,7 @@ pub(super) fn check_together(ports: &[Port]) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Checks that the machine has a place for each NIC and volume.
+/// Checks that the VM has a device slot for each NIC and volume, including `more_volumes` new ones.
 pub fn check_devices(vm: &VmRecord, more_volumes: usize) -> Result<(), ApiError> {
     let nics = vm.nics.secondary.len();
     if nics > 0 && vm.hypervisor != Hypervisor::KVM {
@@ -375,7 +380,9 @@ pub fn check_devices(vm: &VmRecord, more_volumes: usize) -> Result<(), ApiError>
     Ok(())
 }
 
-/// Refuses ranges that overlap the allowed addresses of another VM. The caller's transaction must guard the project's quota.
+/// Rejects ranges that overlap the allowed addresses of another VM. Only an identical single address may be
+/// shared. The caller's transaction must guard the project's quota record, which detects concurrent NIC
+/// changes.
 pub(super) async fn check_ranges_free(scope: &Scope<'_>, vm: VmId, ports: &[Port]) -> Result<(), ApiError> {
     let ranges = |port: &Port| -> Vec<AddressRange> {
         port.options.allowed.iter().map(|allowed| allowed.range).collect()

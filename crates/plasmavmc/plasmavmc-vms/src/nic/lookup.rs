@@ -1,4 +1,4 @@
-//! Looks up the network and the security groups that a NIC names.
+//! Looks up the network and the security groups that a NIC request refers to.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use plasmavmc_store::{keys, unchanged};
 use crate::Scope;
 use crate::vm::invalid;
 
-/// The groups that a VM asks for.
+/// Parses the requested security group names and checks their number.
 pub fn group_names(asked: &[String]) -> Result<BTreeSet<Name>, ApiError> {
     if asked.len() > MAX_SECURITY_GROUPS {
         let message = format!("too many security groups for one VM: {}", asked.len());
@@ -24,7 +24,8 @@ pub fn group_names(asked: &[String]) -> Result<BTreeSet<Name>, ApiError> {
     names.collect()
 }
 
-/// Refuses groups that are not there. The transaction that puts a VM into them looks once more.
+/// Fails if one of the security groups does not exist. The transaction that adds the VM to them checks this
+/// again.
 pub async fn check_groups(scope: &Scope<'_>, groups: &BTreeSet<Name>) -> Result<(), ApiError> {
     for name in groups {
         if scope
@@ -54,7 +55,8 @@ pub fn no_network(network: &str, project: &Name) -> ApiError {
     .hint("list networks with `hearth network list` and `hearth bridge list`, or create one with `hearth network create`")
 }
 
-/// The network that a VM asks for, with the guard that it stays.
+/// Looks up a private or bridged network by name. Also returns a guard that fails if the network changes.
+/// Returns `None` if no network is named.
 pub async fn network(
     scope: &Scope<'_>,
     network: Option<&str>,

@@ -1,4 +1,5 @@
-//! Listing, adding, changing and removing the NICs of a VM. Its node follows the record, also while the guest runs.
+//! Lists, adds, changes and removes the NICs of a VM. The node applies changes of the record even while the
+//! guest is running.
 
 pub mod bridged;
 pub mod copy;
@@ -26,11 +27,12 @@ use crate::jobs::precondition;
 use crate::vm::{find, invalid};
 use crate::{App, Scope, update, wire};
 
-/// Most retired ports of a VM, and most claims with theirs: one transaction must be able to release them all.
+/// Limits on a VM's retired ports, and on its claims including those of retired ports. One transaction must
+/// be able to release them all.
 const MAX_RETIRED: usize = 16;
 const MAX_CLAIMS: usize = 48;
 
-/// A change to a VM's NICs. An index is as the path has it.
+/// A change to a VM's NICs. A `String` is the NIC's index, unparsed from the URL path.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum NicChange {
     Add(NicCreate),
@@ -76,7 +78,8 @@ pub async fn plan(cx: &Context<'_>, before: &VmView, change: &NicChange) -> Resu
     let scope = cx.scope;
     let old = &before.record.value;
 
-    // Whoever checks that a group, network or range is unused guards the quota, so it is read first and written again.
+    // A transaction that relies on a security group, network or range being unused guards the quota record.
+    // Reading that record first and rewriting it here makes such a transaction conflict with this one.
     let quota = scope.store.basis(old.project_id, []).await?.quota;
     let mut write_set = WriteSet {
         guards: vec![unchanged(&keys::quota(old.project_id), quota.revision)],
@@ -165,7 +168,9 @@ async fn updated(
     Ok(port)
 }
 
-/// Keeps what a port had before the change claimed, if the VM gives up any of it.
+/// Retires `old` if the change removes the port or one of its allowed addresses. A retired port keeps its
+/// claims until the node has applied the change, so that no other VM gets an address that the guest can still
+/// use.
 fn retire(vm: &mut VmRecord, old: Option<Port>) -> Result<(), ApiError> {
     let keeps_all = |old: &Port| {
         let now = vm.port(old.index);
@@ -188,7 +193,8 @@ fn retire(vm: &mut VmRecord, old: Option<Port>) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Refuses a port that the VM's node would ignore.
+/// Fails if the VM's node, or its migration target, lacks a feature that the port needs and would ignore the
+/// port.
 pub async fn check_node(scope: &Scope<'_>, vm: &VmRecord, port: &Port) -> Result<(), ApiError> {
     let needed: BTreeSet<String> = port.features();
     for name in std::iter::once(&vm.placed.node).chain(vm.migration.as_ref().map(|moving| &moving.to)) {

@@ -4,7 +4,8 @@
 //! description -> plan -> a held VM with empty disks -> all contents, committed at once -> hold released
 //! ```
 //!
-//! The transaction that ends the job deletes a VM that the job still holds, so a failed import leaves nothing.
+//! While the job has a hold on the VM, the VM cannot be started. The transaction that ends the job deletes a
+//! VM that is still on hold, so a failed import leaves nothing behind.
 
 pub(crate) mod plan;
 mod upload;
@@ -38,7 +39,7 @@ use crate::{App, identity, operation};
 
 const PLACEMENT_LIMIT: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(100);
-/// For the VM's node to report it, and for a write that others contend for.
+/// How long to wait for the node to report the new VM, and how long to retry a contended write.
 const WAIT_LIMIT: Duration = Duration::from_secs(60);
 
 pub(crate) fn uefi_variables(secure_boot: bool) -> Item {
@@ -62,10 +63,12 @@ pub async fn import(
     body: &mut BodyDataStream,
 ) -> Result<VmImport, ApiError> {
     let scope = app.in_project(ctx, "vmc.vm.create", project)?;
-    // Whoever may not bring an image may not bring a disk.
+    // Importing a VM brings in arbitrary disk contents, so it needs the same permission as importing an
+    // image.
     app.in_project(ctx, "vmc.projectimage.import", project)?;
     let (source, upload) = Upload::open(app, body, query.sparse).await?;
-    // The CLI begins with a dry run under the same key, which must find the import of an earlier attempt.
+    // The CLI first sends a dry run with the same idempotency key. Ignore that flag here, so that the dry run
+    // finds an import that an earlier attempt completed.
     let mut request = query.clone();
     request.dry_run = false;
     let once = scope.once(
@@ -101,7 +104,7 @@ pub async fn import(
     Ok(report)
 }
 
-/// Returns the job with its VM.
+/// Creates the VM with empty disks and a hold by this job. Returns the job, updated to refer to the VM.
 async fn create_held(job: &Job, ctx: &OpContext, plan: &Plan) -> Result<Job, ApiError> {
     let scope = job.scope();
     let guards = job.guards().await?;
@@ -130,7 +133,7 @@ async fn create_held(job: &Job, ctx: &OpContext, plan: &Plan) -> Result<Job, Api
         complete: Some(&complete),
         ..Extension::default()
     };
-    // The upload may have outlasted the request's own deadline.
+    // Use a fresh deadline, because receiving the upload may have used up the request's own.
     let ctx = OpContext::new(
         ctx.actor().clone(),
         ctx.request_id(),
@@ -158,6 +161,8 @@ async fn create_held(job: &Job, ctx: &OpContext, plan: &Plan) -> Result<Job, Api
     Ok(job)
 }
 
+/// Waits for the node to prepare the VM, then writes the upload to its disks and firmware state and commits
+/// them all at once.
 async fn fill(job: &Job, source: &Description, mut upload: Upload<'_>) -> Result<(), ApiError> {
     let deadline = Instant::now() + WAIT_LIMIT;
     let vm = loop {
@@ -211,6 +216,7 @@ async fn fill(job: &Job, source: &Description, mut upload: Upload<'_>) -> Result
     import.commit().await
 }
 
+/// Removes the hold from the VM and stores the request's response in the same transaction.
 async fn release(job: &Job, plan: &Plan, once: &Once<'_>) -> Result<VmImport, ApiError> {
     let deadline = Instant::now() + WAIT_LIMIT;
     loop {
@@ -218,7 +224,7 @@ async fn release(job: &Job, plan: &Plan, once: &Once<'_>) -> Result<VmImport, Ap
         let mut vm = DesiredState::now(&view.record.value).of(&view.record.value);
         let report = plan.report_of(&vm);
         if vm.hold.take().is_none() {
-            // An earlier attempt was committed, and its response lost.
+            // An earlier iteration committed, but Chainfire's response was lost.
             return Ok(report);
         }
         let serials = identity::restore_serials(job.store(), &mut vm, &plan.identity).await?;
@@ -234,14 +240,16 @@ async fn release(job: &Job, plan: &Plan, once: &Once<'_>) -> Result<VmImport, Ap
     }
 }
 
-/// What must be written with the end of a job.
+/// Returns the writes that delete the VM of an unfinished import. They must be committed together with the
+/// end of the job. Empty for other kinds of job.
 pub(crate) async fn discard_unfinished(job: &Job) -> Result<WriteSet, ApiError> {
     let store = job.store();
     let record = &job.record;
     if record.task != Task::Transfer(TransferKind::ImportVm) {
         return Ok(WriteSet::default());
     }
-    // A creation that is still on its way writes the quota.
+    // A VM creation that is still in flight writes the quota record. Guarding that record ensures that no VM
+    // was created after the search below.
     let quota = unchanged(
         &keys::quota(record.project_id),
         store.basis(record.project_id, []).await?.quota.revision,

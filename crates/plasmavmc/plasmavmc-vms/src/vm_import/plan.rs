@@ -1,4 +1,4 @@
-//! From the description of a foreign VM and the user's options to the request that creates it.
+//! Translates the description of an imported VM and the user's options into a VM creation request.
 
 use std::collections::BTreeMap;
 
@@ -34,14 +34,17 @@ pub(crate) const MODELS: [(Model, NicModel); 4] = [
     (Model::E1000e, NicModel::E1000e),
     (Model::Vmxnet3, NicModel::Vmxnet3),
 ];
+/// The network name that selects the shared network.
 pub(crate) const SHARED: &str = "shared";
+/// The network name that drops a NIC from the import.
 const NONE: &str = "none";
 const MIB: u64 = 1 << 20;
-/// What virtio and SATA have room for.
+/// Maximum length of a disk serial number on virtio and SATA.
 const MAX_SERIAL_BYTES: usize = 20;
-/// Leaves room for `-disk2`.
+/// Maximum length of a derived name. It leaves room for a data disk's suffix, such as `-disk2`.
 const MAX_DERIVED_NAME: usize = 54;
 
+/// The VM that an import will create, and the report for the user.
 pub(super) struct Plan {
     pub(super) name: Name,
     pub(super) config: VmConfig,
@@ -49,7 +52,7 @@ pub(super) struct Plan {
     pub(super) report: VmImport,
 }
 
-/// Any text as a name, such as `windows-server-2022` for `Windows Server 2022`.
+/// Converts arbitrary text into a valid name, such as `Windows Server 2022` into `windows-server-2022`.
 fn derived_name(text: &str) -> String {
     let words = text
         .split(|c: char| !c.is_ascii_alphanumeric())
@@ -116,7 +119,8 @@ impl Plan {
         settings.tpm = source.tpm.then_some(true);
         settings.os = source.windows.then_some(GuestOs::Windows);
         settings.cdrom_drives = Some(source.cdrom_drives.min(MAX_CDROM_DRIVES)).filter(|drives| *drives > 0);
-        // A new instance id would make cloud-init set the guest up again, and its drive can take the name of a disk.
+        // With a new instance id, cloud-init would set the guest up again. Its drive could also take the
+        // device name of one of the disks.
         settings.no_cloud_init = true;
         Ok(())
     }
@@ -172,7 +176,7 @@ impl Plan {
         Ok(())
     }
 
-    /// False if another VM has it.
+    /// Keeps the source's UUID. Returns `false` if another VM in the cluster already has it.
     async fn keep_uuid(&mut self, scope: &Scope<'_>, source: &Description) -> Result<bool, ApiError> {
         let Some(text) = &source.uuid else { return Ok(true) };
         let uuid = VmId::from_uuid(
@@ -218,7 +222,8 @@ impl Plan {
             let wanted = nic.mac.as_ref().filter(|_| keeps_macs);
             let mac: Option<MacAddress> = wanted.and_then(|mac| mac.parse().ok()).filter(|_| is_routed);
             match (wanted, mac) {
-                // A generated address cannot be requested, only inherited.
+                // A MAC address in the generated range cannot be requested, so pass it as part of the
+                // inherited identity.
                 (_, Some(mac)) if mac.is_reserved() => {
                     let network = request.network.as_ref().and_then(|name| name.parse().ok());
                     self.identity.nics.push(SavedNic { index, network, address: None, mac });
@@ -256,7 +261,8 @@ impl Plan {
         }
     }
 
-    /// Without a target: the network with the source's name, or else the shared one for a VM's only NIC.
+    /// Chooses a NIC's network; `None` is the shared network. Without an explicit `target`, uses the network
+    /// named like the source's, or else the shared network if this is the VM's only NIC.
     async fn network(
         &mut self,
         scope: &Scope<'_>,
@@ -288,7 +294,7 @@ impl Plan {
         }
     }
 
-    /// Fails as the creation would.
+    /// Checks, for a dry run, that the VM's name is free and that it fits the quota and a node.
     pub(super) async fn check(&self, app: &App, ctx: &OpContext, scope: &Scope<'_>) -> Result<(), ApiError> {
         if let Some(holder) = scope.store.vm_by_name(scope.project.id, &self.name).await? {
             return Err(create::name_taken(
@@ -319,7 +325,8 @@ impl Plan {
             .hint("make room, or ask for less with --cpus and --memory"))
     }
 
-    /// The report, without the inherited MAC addresses that were not free.
+    /// Returns the report for the created VM. Inherited MAC addresses that were not free are replaced with
+    /// warnings.
     pub(super) fn report_of(&self, vm: &VmRecord) -> VmImport {
         let mut report = self.report.clone();
         for (nic, port) in report.nics.iter_mut().zip(vm.ports()) {
@@ -332,7 +339,8 @@ impl Plan {
     }
 }
 
-/// Targets by NIC or network; the default has the empty key.
+/// Parses a list of `SOURCE=TARGET` entries into a map from source NIC or network to target network. An entry
+/// without a source is the default, and has the empty key.
 fn network_map<'a>(text: &'a str, nics: &[Nic]) -> Result<BTreeMap<&'a str, &'a str>, ApiError> {
     let mut map = BTreeMap::new();
     for entry in text.split(',').filter(|entry| !entry.trim().is_empty()) {

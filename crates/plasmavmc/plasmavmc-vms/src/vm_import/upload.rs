@@ -1,4 +1,5 @@
-//! The body of an import as a VM stream: the CLI's goes straight to the node, and an OVA or VMA is unpacked here first.
+//! Reads the body of a VM import as a VM stream. The CLI's sparse stream is forwarded directly to the node;
+//! an OVA or VMA is first stored and unpacked on this server.
 
 use axum::body::BodyDataStream;
 use bytes::Bytes;
@@ -59,11 +60,12 @@ impl<'a> Upload<'a> {
         Ok((vm, Self::Streamed(Box::new(blocks))))
     }
 
-    /// `None` once all of it has been received and verified.
+    /// Returns the next chunk and its offset, or `None` once the whole upload has been received and verified.
     pub(super) async fn next(&mut self) -> Result<Option<(u64, Bytes)>, ApiError> {
         match self {
             Self::Streamed(blocks) => blocks.next().await.map_err(broken),
             Self::Stored { stream, .. } => {
+                // Move the stream into the blocking task, and take it back afterwards.
                 let mut lent = std::mem::take(stream);
                 let (piece, returned) = blocking(move || Ok((lent.read()?, lent)))
                     .await

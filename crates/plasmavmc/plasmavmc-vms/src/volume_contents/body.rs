@@ -1,4 +1,4 @@
-//! An upload's body, plain or sparse, as aligned blocks.
+//! Splits the body of an upload, plain or sparse, into aligned blocks.
 
 use axum::body::BodyDataStream;
 use bytes::Bytes;
@@ -11,22 +11,23 @@ use sha2::{Digest, Sha256};
 use crate::vm::invalid;
 
 pub(crate) const BLOCK_BYTES: u64 = 1 << 20;
-/// Enough of an upload's end for the footer of a disk format.
+/// Number of trailing bytes to keep, which is enough to detect the footer of a disk format.
 const TAIL_BYTES: usize = 512;
 
+/// Reads an upload as blocks that start at multiples of `BLOCK_BYTES`.
 pub(crate) struct Blocks<'a> {
     body: &'a mut BodyDataStream,
     decoder: Option<Decoder>,
-    /// The body's digest so far, and the expected one.
+    /// The running digest of the body, and the expected value.
     checksum: Option<(Sha256, String)>,
-    /// Received and not yet returned.
+    /// An extent that was received but not yet added to a block.
     pending: Option<(u64, Bytes)>,
-    /// The end of what has been received; at the end of the body, the size of the contents.
+    /// The end offset of the data received so far. Once the body has ended, this is the size of the contents.
     end: u64,
     ended: bool,
-    /// The last bytes before `returned`.
+    /// The last bytes before the offset `returned`.
     tail: Vec<u8>,
-    /// The end of the last block.
+    /// The end offset of the last block that was read.
     returned: u64,
 }
 
@@ -48,7 +49,8 @@ impl<'a> Blocks<'a> {
         }
     }
 
-    /// The least size of the contents; the exact one once [`Self::next`] has returned `None`.
+    /// Returns a lower bound for the size of the contents. It is exact once [`Self::next`] has returned
+    /// `None`.
     pub(crate) fn size_bytes(&self) -> u64 {
         self.decoder
             .as_ref()
@@ -56,7 +58,8 @@ impl<'a> Blocks<'a> {
             .unwrap_or(self.end)
     }
 
-    /// The last bytes of the contents, once [`Self::next`] has returned `None`; empty if they are zero.
+    /// Returns the last bytes of the contents, or an empty slice if they end in a hole. Valid once
+    /// [`Self::next`] has returned `None`.
     pub(crate) fn tail(&self) -> &[u8] {
         if self.returned == self.end {
             &self.tail
@@ -65,7 +68,9 @@ impl<'a> Blocks<'a> {
         }
     }
 
-    /// The next block. Zeros are skipped, but not for so long that the node would give up. `None` once the whole body has been received and verified.
+    /// Returns the next block and its offset, or `None` once the whole body has been received and verified.
+    /// All-zero blocks are skipped, except that one is returned after `MAX_SILENCE` so that the node does not
+    /// time out.
     pub(crate) async fn next(&mut self) -> Result<Option<(u64, Bytes)>, ApiError> {
         let since = tokio::time::Instant::now();
         while let Some((start, block)) = self.next_block().await? {
@@ -86,6 +91,8 @@ impl<'a> Blocks<'a> {
         Ok(None)
     }
 
+    /// Merges the extents that fall into the next aligned block, filling gaps with zeros. Data beyond the
+    /// block is left in `pending`.
     async fn next_block(&mut self) -> Result<Option<(u64, Vec<u8>)>, ApiError> {
         let mut first = None;
         let mut block = Vec::new();

@@ -1,4 +1,4 @@
-//! A volume's contents at one point in time, as a response body.
+//! Streams a point-in-time copy of a volume's contents as a response body.
 
 use std::time::Duration;
 
@@ -19,23 +19,24 @@ use crate::App;
 use crate::jobs::{Job, Transfer, precondition, size_text};
 use crate::volume::find;
 
-/// How long a client may stop reading, because other requests wait for its download.
+/// How long a client may stop reading before its download fails. The limit is needed because other requests
+/// may be queued behind the download.
 const MAX_STALL: Duration = Duration::from_secs(600);
 
-/// Zeros that are sent at once.
+/// Maximum number of zero bytes per chunk of a raw body.
 const ZERO_BYTES: usize = 1 << 20;
 
 struct Download {
     job: Job,
-    /// `None` once it is complete.
+    /// `None` once the export is complete.
     export: Option<Export>,
     size_bytes: u64,
     encoder: Option<Encoder>,
-    /// Zeros that come next in a raw body.
+    /// Number of zero bytes to send next in a raw body.
     zeros: u64,
 }
 
-/// Returns the volume's size and the body, which breaks off if the export fails.
+/// Returns the volume's size and the response body. The body is aborted if the export fails.
 pub async fn download(
     app: &App,
     ctx: &OpContext,
@@ -72,7 +73,8 @@ pub async fn download(
     ))
 }
 
-/// A response body that is being written. It holds the last chunk back, so that the job has ended when the client has everything.
+/// Writes a response body. The last chunk is held back until the job has ended, so a client that has received
+/// everything sees a finished operation.
 pub(crate) struct BodyWriter {
     sender: mpsc::Sender<Bytes>,
     last: Option<Bytes>,
@@ -90,7 +92,8 @@ impl BodyWriter {
     }
 }
 
-/// The body that `send` writes, which breaks off if that fails.
+/// Runs `send` as the transfer's work and returns the body that it writes. The body is aborted if `send`
+/// fails.
 pub(crate) fn respond(
     app: &App,
     transfer: Transfer,
@@ -100,13 +103,14 @@ pub(crate) fn respond(
     let (sender, mut chunks) = mpsc::channel(1);
     let (end, last) = oneshot::channel();
     let work = send(BodyWriter { sender, last: None });
-    // In a task, so that a cancellation frees the disks even if the client has stopped reading.
+    // Run in a separate task, so that a cancellation releases the disks even if the client has stopped
+    // reading.
     app.tasks().spawn("download", Kind::Background, async move {
         let last = transfer.run(work).await.map(|out| out.last.unwrap_or_default());
         if last.is_ok() {
             transfer.end(Ok(format!("sent {}", size_text(size_bytes)))).await;
         }
-        // The client may be gone.
+        // The client may have disconnected.
         let _ = end.send(last);
         Ok(())
     });
@@ -148,7 +152,8 @@ impl Download {
         Ok(Some(vec![0; length].into()))
     }
 
-    /// Holds the last extent back until the export is known to be valid: a raw body has no other way to say so.
+    /// Returns the next extent. The last one is held back until the export is known to be valid, because a
+    /// raw body can signal an error only by being incomplete.
     async fn next_extent(&mut self) -> Result<Option<(u64, Extent)>, ApiError> {
         let Some(export) = &mut self.export else {
             return Ok(None);

@@ -1,4 +1,4 @@
-//! Uploading into and downloading from a volume.
+//! Uploads and downloads of a volume's contents.
 
 pub mod body;
 pub mod download;
@@ -30,7 +30,7 @@ pub use upload::upload;
 const BUSY_LIMIT: Duration = Duration::from_secs(20);
 const BUSY_POLL: Duration = Duration::from_millis(100);
 
-/// Who opens a volume for a transfer.
+/// The VM or node through which a volume is opened for a transfer.
 pub enum Opener {
     Vm(Box<VmRecord>),
     Node(Name),
@@ -49,8 +49,11 @@ async fn begin_transfer(
     Transfer::begin(app, job, &volume.name).await
 }
 
-/// Finds the VM that a volume is attached to, or the node whose work on it keeps failing, or else gives a node a new epoch in
-/// which to open it.
+/// Determines where a volume is opened for a transfer, waiting while it is busy:
+///
+/// - An attached volume is opened through its VM.
+/// - A volume on which a node's work keeps failing is opened on that node.
+/// - An idle volume is opened on a suitable node, in a new epoch.
 pub async fn open(scope: &Scope<'_>, name: &str) -> Result<(VolumeRecord, Opener), ApiError> {
     let deadline = Instant::now() + BUSY_LIMIT;
     loop {
@@ -69,6 +72,7 @@ pub async fn open(scope: &Scope<'_>, name: &str) -> Result<(VolumeRecord, Opener
     }
 }
 
+/// Returns `None` if the volume is busy or changed concurrently.
 async fn try_open(scope: &Scope<'_>, name: &str) -> Result<Option<(VolumeRecord, Opener)>, ApiError> {
     let before = find(scope, name).await?;
     let mut record = before.value.clone();
@@ -77,7 +81,7 @@ async fn try_open(scope: &Scope<'_>, name: &str) -> Result<Option<(VolumeRecord,
         Holder::Vm {
             vm, leaving: false, ..
         } => {
-            // A deletion detaches the volume.
+            // If the VM is being deleted, wait until that has detached the volume.
             let view = scope.store.vm(scope.project.id, vm).await?;
             let Some(view) = view.filter(|view| view.record.value.desired != Desired::Deleted) else {
                 return Ok(None);
@@ -88,13 +92,14 @@ async fn try_open(scope: &Scope<'_>, name: &str) -> Result<Option<(VolumeRecord,
         Holder::Nobody if !record.volume.needs_keeper() => {
             let node = keeper_for(&record, &scope.store.nodes().await?).and_then(|node| node.parse().ok());
             let node = node.ok_or_else(|| no_keeper(record.volume.class))?;
-            // Two nodes may never open a volume in the same epoch.
+            // Two nodes must never open a volume in the same epoch.
             record.volume.epoch += 1;
             let is_stored = update(scope, &before, &record).await?;
             Ok(is_stored.then_some((record, Opener::Node(node))))
         }
-        // Waiting would never end if the data is lost, and only an upload can replace it. The node's lock on the volume keeps
-        // its retries out of the transfer, which runs into the same error or gets past it.
+        // If the data is lost, the node's work never finishes and only an upload can repair the volume, so do
+        // not wait. The node's lock on the volume keeps its retries from overlapping the transfer, which
+        // either succeeds or fails with the same error.
         Holder::Keeper { ref node } if record.volume.made && record.volume.trouble.is_some() => {
             let node = node.parse().map_err(|_| no_keeper(record.volume.class))?;
             Ok(Some((record, Opener::Node(node))))
@@ -103,7 +108,7 @@ async fn try_open(scope: &Scope<'_>, name: &str) -> Result<Option<(VolumeRecord,
     }
 }
 
-/// Stores a change of the volume alone. False if the volume has changed since it was read.
+/// Writes only the volume's record. Returns `false` if it has changed since it was read.
 async fn update(
     scope: &Scope<'_>,
     before: &Stored<VolumeRecord>,

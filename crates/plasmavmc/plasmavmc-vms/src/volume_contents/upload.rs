@@ -1,7 +1,7 @@
-//! Replacing a volume's contents by an upload.
+//! Replaces a volume's contents with an upload.
 //!
-//! A raw disk streams straight to the node. Anything else is stored on this server first, and unpacked and converted as
-//! an image would be.
+//! A raw disk is streamed directly to the node. Any other format is first stored on this server, where it is
+//! unpacked and converted like an image.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -26,7 +26,7 @@ use plasmavmc_store::vm::VmView;
 use super::body::{BLOCK_BYTES, Blocks};
 use super::{Opener, begin_transfer, open, update};
 use crate::idempotency::IdempotencyKey;
-use crate::image_import::refused as image_refused;
+use crate::image_import::refused as image_error;
 use crate::jobs::Job;
 use crate::vm::invalid;
 use crate::volume::{find, refused, shown};
@@ -39,7 +39,7 @@ struct Upload<'a> {
     blocks: Blocks<'a>,
 }
 
-/// The volume changes only if the whole upload is valid.
+/// Replaces the volume's contents with `body`. The volume changes only if the whole upload is valid.
 pub async fn upload(
     app: &App,
     ctx: &OpContext,
@@ -63,12 +63,12 @@ pub async fn upload(
         return Err(refused(&VolumeRefused::Frozen));
     }
     crate::protection::check_volume(&volume)?;
-    // Checked again later, but a long upload should not be in vain.
+    // These checks are repeated later. Doing them now avoids rejecting the request only after a long upload.
     if let Some(vm) = holder(&scope, &volume).await? {
         check_stopped(&volume, &vm.record.value)?;
         crate::replication::check_volume_dispensable(&vm, volume.id)?;
     }
-    // The old contents go to the trash.
+    // The old contents will be moved to the trash, so it must have space for another item.
     scope.store.admit_trash_item(scope.project.id).await?;
     let transfer = begin_transfer(app, ctx, &scope, &volume, TransferKind::UploadVolume).await?;
     let upload = Upload {
@@ -86,7 +86,7 @@ pub async fn upload(
     Ok(answer)
 }
 
-/// The VM that the volume is attached to.
+/// Returns the VM that the volume is attached to, if any.
 async fn holder(scope: &Scope<'_>, volume: &VolumeRecord) -> Result<Option<VmView>, ApiError> {
     match volume.volume.vm() {
         Some(vm) => Ok(scope.store.vm(scope.project.id, vm).await?),
@@ -105,7 +105,8 @@ fn check_stopped(volume: &VolumeRecord, vm: &VmRecord) -> Result<(), ApiError> {
     Err(ApiError::new(ErrorKind::FailedPrecondition, message).hint("stop the VM or detach the volume first"))
 }
 
-/// Work that failed for want of the old contents is repeated now, instead of after the node's back-off.
+/// Makes the node retry at once any work that failed because the old contents were lost, instead of waiting
+/// for its backoff.
 async fn resume_pending_work(scope: &Scope<'_>, uploaded: &VolumeRecord) -> Result<VolumeRecord, ApiError> {
     let mut retry = Retry::new();
     while retry.attempt().await.is_ok() {
@@ -123,7 +124,7 @@ async fn resume_pending_work(scope: &Scope<'_>, uploaded: &VolumeRecord) -> Resu
 }
 
 fn io_failed(error: std::io::Error) -> ApiError {
-    image_refused(error.into())
+    image_error(error.into())
 }
 
 impl Upload<'_> {
@@ -144,8 +145,11 @@ impl Upload<'_> {
             Some((_files, disk)) => send_mapped(&mut import, disk).await?,
             None => self.send_raw(&mut import, first, raw).await?,
         }
+        // The upload may have taken long, so check again before committing that the volume is the same, is
+        // held by the same VM and node, and may still be overwritten.
         let now = find(self.scope, volume.name.as_str()).await?.value;
-        // A node that has finished its work on the volume lets go of it in the same epoch.
+        // A node that has finished its work on the volume releases it within the same epoch, which is not a
+        // move.
         let is_released = now.volume.holder == Holder::Nobody && now.volume.epoch == volume.volume.epoch;
         let has_moved = !is_released && now.volume.holder_node() != volume.volume.holder_node();
         if now.id != volume.id || has_moved || now.volume.vm() != volume.volume.vm() {
@@ -228,7 +232,8 @@ impl Upload<'_> {
         self.check_fits(self.blocks.size_bytes())
     }
 
-    /// Receives and converts an upload that begins with `head`, unless that is a raw disk.
+    /// Receives and converts an upload whose first block is `head`. Returns `None`, without reading further,
+    /// if the upload is a raw disk.
     async fn convert(&mut self, head: Bytes) -> Result<Option<(Incoming, MappedDisk)>, ApiError> {
         let files = self.job.app.images();
         let (incoming, file) = files.begin().map_err(io_failed)?;
@@ -236,19 +241,19 @@ impl Upload<'_> {
         write_at(&file, 0, head).await?;
         file.set_len(self.blocks.size_bytes().min(BLOCK_BYTES))
             .map_err(io_failed)?;
-        if !plasmavmc_image::needs_conversion(&file).map_err(|error| image_refused(error.into()))? {
+        if !plasmavmc_image::needs_conversion(&file).map_err(|error| image_error(error.into()))? {
             return Ok(None);
         }
         for stored_blocks in 0.. {
             let next = self.blocks.next().await?;
-            // Holes do not count, up to the size of the volume.
+            // Holes do not count towards the size limit, up to the size of the volume.
             let excess = self
                 .blocks
                 .size_bytes()
                 .saturating_sub(self.volume.volume.size_bytes);
             files
                 .check_size(excess.max(stored_blocks * BLOCK_BYTES))
-                .map_err(image_refused)?;
+                .map_err(image_error)?;
             let Some((offset, block)) = next else { break };
             self.job.progress("uploading", offset, 0).await;
             write_at(&file, offset, block).await?;
@@ -259,7 +264,7 @@ impl Upload<'_> {
         if let Err(ImageError::Content(ImportError::DiskTooLarge { size, .. })) = &mapped {
             self.check_fits(*size)?;
         }
-        mapped.map(Some).map_err(image_refused)
+        mapped.map(Some).map_err(image_error)
     }
 }
 
@@ -267,7 +272,7 @@ async fn write_at(file: &Arc<File>, offset: u64, block: Bytes) -> Result<(), Api
     let file = file.clone();
     blocking(move || file.write_all_at(&block, offset))
         .await
-        .map_err(image_refused)
+        .map_err(image_error)
 }
 
 async fn send_mapped(import: &mut Import, disk: MappedDisk) -> Result<(), ApiError> {
@@ -281,7 +286,7 @@ async fn send_mapped(import: &mut Import, disk: MappedDisk) -> Result<(), ApiErr
                 file.read_exact_at(&mut block, extent.offset + done)
                     .map(|()| block)
             });
-            let block = read.await.map_err(image_refused)?;
+            let block = read.await.map_err(image_error)?;
             if !is_zero(&block) {
                 import.write(0, extent.start + done, block.into()).await?;
             }
