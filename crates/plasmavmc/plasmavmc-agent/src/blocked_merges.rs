@@ -6,7 +6,7 @@ use std::sync::{Mutex, PoisonError};
 
 use plasmavmc_hypervisor::MachineId;
 
-/// For each VM, the cause by the directory of the disk.
+/// The reason why each merge is blocked, by VM and then by disk directory.
 #[derive(Debug, Default)]
 pub(crate) struct BlockedMerges(Mutex<BTreeMap<MachineId, BTreeMap<PathBuf, String>>>);
 
@@ -16,7 +16,7 @@ impl BlockedMerges {
         vms.entry(vm.clone()).or_default().insert(disk.to_owned(), cause);
     }
 
-    /// Forgets all of a VM's disks but these.
+    /// Removes the VM's entries, except those for `disks`.
     pub(crate) fn retain(&self, vm: &MachineId, disks: &[PathBuf]) {
         let mut vms = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if disks.is_empty() {

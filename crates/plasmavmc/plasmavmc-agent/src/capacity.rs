@@ -1,25 +1,25 @@
-//! What the machine has, read from the kernel's files.
+//! Reads the host's memory size, disk size and NUMA topology from the kernel.
 
 use std::path::Path;
 
 use plasmavmc_client::agent::NumaCell;
 
-/// Most NUMA cells that are told of.
+/// Maximum number of NUMA cells that are reported.
 const MAX_CELLS: u32 = 64;
 
-/// The machine's memory in MiB; 0 when the kernel does not say.
+/// Returns the host's total memory in MiB, or 0 if it cannot be read.
 pub(crate) fn memory_mib() -> u64 {
     let text = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
     kib_of(&text, "MemTotal:").map_or(0, |kib| kib >> 10)
 }
 
-/// Size of the file system under a folder.
+/// Returns the size of the file system that contains `path`, or 0 if it cannot be read.
 pub(crate) fn disk_bytes(path: &Path) -> u64 {
     nix::sys::statvfs::statvfs(path).map_or(0, |s| s.blocks().saturating_mul(s.fragment_size()))
 }
 
-/// The NUMA cells by number, in a folder such as `/sys/devices/system/node`. None when there is but one: it is the
-/// machine itself.
+/// Reads the NUMA cells, in order, from a directory such as `/sys/devices/system/node`. Returns an empty list
+/// if the host has only one cell.
 pub(crate) fn cells(folder: &Path) -> Vec<NumaCell> {
     let cell = |number: u32| {
         let read = |file: &str| std::fs::read_to_string(folder.join(format!("node{number}/{file}"))).ok();
@@ -32,7 +32,7 @@ pub(crate) fn cells(folder: &Path) -> Vec<NumaCell> {
     if cells.len() < 2 { Vec::new() } else { cells }
 }
 
-/// Number of CPUs in a list such as `0-3,8`.
+/// Returns the number of CPUs in a list such as `0-3,8`.
 fn cpus_in(list: &str) -> Option<u32> {
     let parts = list.trim().split(',').filter(|part| !part.is_empty());
     parts
@@ -45,7 +45,7 @@ fn cpus_in(list: &str) -> Option<u32> {
         .sum()
 }
 
-/// The number before `kB` of the line that has this word.
+/// Parses the value in kB from the line of a `meminfo` file that contains `label`.
 pub(crate) fn kib_of(text: &str, word: &str) -> Option<u64> {
     let line = text.lines().find(|line| line.contains(word))?;
     line.trim()
@@ -72,7 +72,7 @@ mod tests {
             std::fs::write(cell.join("meminfo"), memory).unwrap();
             let found = cells(folder.path());
             if number == 0 {
-                assert!(found.is_empty(), "one cell is the machine itself");
+                assert!(found.is_empty(), "a single cell is not reported");
             } else {
                 let found: Vec<_> = found.iter().map(|c| (c.vcpus, c.memory_bytes)).collect();
                 assert_eq!(found, [(5, 2 << 20), (4, 2 << 20)]);

@@ -20,9 +20,9 @@ pub(crate) enum Command {
         to: PathBuf,
         done: oneshot::Sender<Result<bool, String>>,
     },
-    /// Lend the disks to an export or import.
+    /// Lease the VM's disks to an export or import.
     Lease(crate::transfer::LeaseCommand),
-    /// Link the disks of a new VM to this one's.
+    /// Create the disks of a new VM as linked clones of this VM's disks.
     Clone {
         request: Box<crate::vm::CloneRequest>,
         done: oneshot::Sender<Result<(), String>>,
@@ -37,15 +37,16 @@ pub(crate) enum Command {
 /// How a guest was stopped for [`Command::Hold`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StopOutcome {
-    /// It was not running.
+    /// The guest was not running.
     WasOff,
-    /// It shut down cleanly.
+    /// The guest shut down cleanly.
     SwitchedOff,
-    /// It was killed.
+    /// The guest was killed.
     Forced,
 }
 
-/// The next command that interrupts a migration or a move. A transfer is turned away instead, and tries again.
+/// Waits for the next command that interrupts a migration or a disk move. A lease request does not interrupt:
+/// it is deferred, and its export or import retries later.
 pub(crate) async fn interruption(commands: &mut tokio::sync::mpsc::Receiver<Command>) -> Option<Command> {
     loop {
         match commands.recv().await? {

@@ -11,30 +11,31 @@ use plasmavmc_hypervisor::Preference;
 use plasmavmc_hypervisor::rbd::CephConfig;
 use serde::{Deserialize, Serialize};
 
-/// The whole file.
+/// The agent's configuration file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
-    /// Process name, data folder, log level.
+    /// Process name, data directory and log level.
     pub service: ServiceConfig,
     /// The node's certificate (`spiffe://DOMAIN/node/NODE`).
     pub tls: TlsConfig,
-    /// Where Chainfire is: the node's lease is kept there, whether or not a hub is up.
+    /// The connection to Chainfire, where the node holds its lease independently of the control plane.
     pub chainfire_client: ClientConfig,
-    /// The agent's own table.
+    /// Settings that are specific to the agent.
     pub agent: AgentConfig,
 }
 
-/// How guests are connected.
+/// How guests are connected to the network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum NetworkPreference {
-    /// Routed where this process may and can, else user; the log and the node's status say which and why.
+    /// Use `routed` if the host and the agent's privileges allow it, otherwise `user`. The log and the node's
+    /// status show the chosen mode and the reason.
     #[default]
     Auto,
-    /// A tap device per guest and routes; the agent does not start where that is impossible.
+    /// One tap device per guest, with host routes. The agent does not start if this is not possible.
     Routed,
-    /// QEMU's user network with ports forwarded from a loopback address; needs no privilege.
+    /// QEMU's user-mode network, with ports forwarded from a loopback address. Needs no privileges.
     User,
 }
 
@@ -42,9 +43,9 @@ pub enum NetworkPreference {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AgentConfig {
-    /// Name of the node; the certificate must be this node's.
+    /// Name of the node. The certificate must be issued for this node.
     pub node: Name,
-    /// `host:port` of each control-plane replica; any one of them will do.
+    /// `host:port` of each control-plane replica. The agent connects to any one of them.
     pub hubs: Vec<String>,
     /// Network mode of guests.
     #[serde(default)]
@@ -52,7 +53,7 @@ pub struct AgentConfig {
     /// QEMU's accelerator.
     #[serde(default)]
     pub accelerator: Preference,
-    /// Hypervisors beside QEMU, by name, each with settings that only its backend reads.
+    /// Hypervisors in addition to QEMU, by name, each with its backend-specific settings.
     #[serde(default)]
     pub hypervisors: BTreeMap<String, serde_json::Value>,
     /// A single FlashDNS server for guests' queries. It is tried before `resolvers`.
@@ -62,37 +63,40 @@ pub struct AgentConfig {
     /// must be on a control-plane node, and is reached over mutual TLS through the PlasmaVMC server there.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub resolvers: Vec<SocketAddr>,
-    /// Virtual CPUs that may be given to guests; 0: as many as the machine has.
+    /// Number of virtual CPUs available to guests. 0: the machine's number of CPUs.
     #[serde(default)]
     pub vcpus: u32,
     /// Memory available to guests, in MiB. 0: the machine's memory less 1024 MiB.
     #[serde(default)]
     pub memory_mib: u64,
-    /// The tiny image, whose kernel `accelerator = "auto"` tries KVM with.
+    /// Path of the tiny image, whose kernel is booted to test KVM when `accelerator = "auto"`.
     #[serde(default)]
     pub probe_image: Option<PathBuf>,
     /// Directory for the result of the KVM test, which the agents of one machine may share. Default: the data
     /// directory.
     #[serde(default)]
     pub verdict_dir: Option<PathBuf>,
-    /// Images that no guest uses are removed, oldest first, while the cache is larger than this.
+    /// Size limit of the image cache, in MiB. Above it, unused images are removed, least recently used first.
     #[serde(default = "default_image_cache_mib")]
     pub image_cache_mib: u64,
-    /// Loopback address for `/metrics`, `/readyz` and the like; none: no such port.
+    /// Loopback address that serves `/metrics`, `/readyz` and similar endpoints. If unset, they are not
+    /// served.
     #[serde(default)]
     pub metrics_listen: Option<SocketAddr>,
-    /// TCP ports of guests that are forwarded in a user network.
+    /// Guest TCP ports that are forwarded in the `user` network mode.
     #[serde(default = "default_forward_ports")]
     pub forward_ports: Vec<u16>,
-    /// Whether guests in a user network may open connections. They then reach this machine's loopback
-    /// services too, which is why the default is no.
+    /// Whether guests may open outgoing connections in the `user` network mode. Off by default, because they
+    /// can then also reach this machine's loopback services.
     #[serde(default)]
     pub user_outbound: bool,
-    /// Data directory of the node's guard. Without it, no HA guest starts on this node.
+    /// Data directory of the node's guard, which is its fencing agent. Without it, no HA guest starts on this
+    /// node.
     #[serde(default)]
     pub guard_dir: Option<PathBuf>,
-    /// The directory of shared volumes: every node sees the same one. It is used while it bears the mark
-    /// `.hearth-shared`. Its file system must keep locks of files between nodes (NFS 4, a cluster file system).
+    /// Directory for shared volumes, which must be the same on every node. It is used only while it contains
+    /// the marker file `.hearth-shared`. Its file system must support file locks across nodes, as NFS 4 and
+    /// cluster file systems do.
     #[serde(default)]
     pub shared_dir: Option<PathBuf>,
     /// Further directories for local disks, by pool name. Each is used while it has the marker file `.hearth-pool`.
@@ -108,8 +112,9 @@ pub struct AgentConfig {
     /// The network link to the other machines, which carries guest traffic. Unset on a single machine.
     #[serde(default)]
     pub lan: Option<LanConfig>,
-    /// Where this node listens while a guest comes from another one; a port of 0 is any. None: any port of the machine's
-    /// address on the link to the others, or, where it is alone, of the one by which it reaches its first hub.
+    /// Address on which this node receives migrating guests. Port 0 selects any free port. Default: any free
+    /// port on the `lan` address or, without `lan`, on the address through which the node reaches the first
+    /// of `hubs`.
     #[serde(default)]
     pub migration_listen: Option<SocketAddr>,
     /// Labels of the node, for placement.
@@ -118,7 +123,8 @@ pub struct AgentConfig {
 }
 
 impl AgentConfig {
-    /// Takes away the host's network and all storage that other machines use, whatever is configured.
+    /// Restricts the configuration for a restore drill: guests get no access to the host's network, and
+    /// storage that other hosts use is disabled.
     pub(crate) fn confine_to_drill(&mut self) {
         self.network = NetworkPreference::User;
         self.user_outbound = false;
@@ -140,15 +146,15 @@ impl AgentConfig {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LanConfig {
-    /// This machine's address on it.
+    /// This machine's address on the link.
     pub address: IpAddr,
     /// First address of the guests' network, the same on all machines.
     pub guests: Ipv4Addr,
-    /// Length of its prefix.
+    /// Prefix length of the guests' network.
     pub guests_prefix: u8,
 }
 
-/// Memory that `memory_mib = 0` leaves to the machine itself.
+/// Memory that is reserved for the host when `memory_mib = 0`.
 pub const MEMORY_RESERVE_MIB: u64 = 1024;
 
 fn pools<'de, D: serde::Deserializer<'de>>(from: D) -> Result<BTreeMap<Name, PathBuf>, D::Error> {

@@ -9,30 +9,30 @@ use plasmavmc_hypervisor::ConsoleStream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{broadcast, mpsc};
 
-/// Output that a new viewer sees first.
+/// Amount of past output that a new viewer receives.
 pub(crate) const HISTORY_BYTES: usize = 64 << 10;
-/// Pieces that a slow viewer may be behind; then it loses some, and is told.
+/// Number of chunks by which a viewer may lag. Beyond that it loses output, and is notified of the gap.
 const MAX_BEHIND: usize = 256;
-/// Pieces of input waiting for the guest; then viewers wait.
+/// Number of input chunks queued for the guest. When the queue is full, viewers wait.
 const MAX_INPUT: usize = 64;
 const READ_BYTES: usize = 4096;
 
-/// Nobody can be connected, and why.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the VM is not running, so it has no console")]
 pub(crate) struct NoConsole;
 
-/// A viewer's side.
+/// One viewer's attachment to a console.
 #[derive(Debug)]
 pub(crate) struct Viewer {
-    /// What was shown before.
+    /// The output from before the viewer attached.
     pub(crate) history: Bytes,
-    /// What is shown from now on; no byte is missing or double between the two.
+    /// All later output. No byte is lost or duplicated between `history` and this stream.
     pub(crate) output: broadcast::Receiver<Bytes>,
-    /// Key strokes.
+    /// Sends keystrokes to the guest.
     pub(crate) input: mpsc::Sender<Bytes>,
 }
 
+/// An open connection to a guest's serial port.
 #[derive(Debug)]
 struct Live {
     history: VecDeque<u8>,
@@ -45,17 +45,18 @@ impl Live {
         self.history.extend(piece.iter());
         let excess = self.history.len().saturating_sub(HISTORY_BYTES);
         self.history.drain(..excess);
-        // An error only says that nobody looks.
+        // Sending fails only if no viewer is attached.
         let _ = self.output.send(piece);
     }
 }
 
-/// The console of one VM; empty while it does not run.
+/// The console of one VM. It has no connection while the VM is not running.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Console(Arc<Mutex<Option<Live>>>);
 
 impl Console {
-    /// Takes over a fresh connection to the guest's serial port. Ends by itself with the machine.
+    /// Serves a new connection to the guest's serial port, replacing any previous one. The task ends when the
+    /// guest closes the connection.
     pub(crate) fn connect(&self, stream: Box<dyn ConsoleStream>, history: Vec<u8>, tasks: &Tasks) {
         let (input, keys) = mpsc::channel(MAX_INPUT);
         let live = Live {
@@ -73,6 +74,7 @@ impl Console {
                 () = stopping.stopping() => {}
             }
             let mut slot = console.0.lock().unwrap_or_else(PoisonError::into_inner);
+            // Clear the slot unless a newer connection has replaced this one.
             if slot.as_ref().is_some_and(|live| live.output.same_channel(&own)) {
                 *slot = None;
             }
@@ -80,7 +82,7 @@ impl Console {
         });
     }
 
-    /// Joins the viewers.
+    /// Attaches a new viewer.
     pub(crate) fn attach(&self) -> Result<Viewer, NoConsole> {
         let slot = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let live = slot.as_ref().ok_or(NoConsole)?;
@@ -100,7 +102,7 @@ impl Console {
         let (mut reader, mut writer) = tokio::io::split(stream);
         let mut buffer = vec![0; READ_BYTES];
         let output = async {
-            // Always read, viewer or not: a guest whose console is not read stands still.
+            // Read even without viewers, because a guest blocks when its console output is not consumed.
             while let Ok(n @ 1..) = reader.read(&mut buffer).await {
                 let piece = Bytes::copy_from_slice(buffer.get(..n).unwrap_or_default());
                 let mut slot = self.0.lock().unwrap_or_else(PoisonError::into_inner);

@@ -1,6 +1,6 @@
-//! The local control socket (`DATA/control.sock`, for its owner only): HTTP over a Unix socket.
+//! The local control socket: HTTP over the Unix socket `DATA/control.sock`, which only its owner can access.
 //!
-//! * `GET /guests`: what is observed of every VM.
+//! * `GET /guests`: the observed state of every VM.
 //! * `GET /internal/health` and `GET /metrics`: for the monitor.
 //! * `GET /registered`: whether the cluster lists this node as ready.
 //! * `POST /stop-guests?deadline_s=30&total_s=1200`: shuts the guests down in order, and keeps them stopped until the agent
@@ -46,26 +46,29 @@ struct GuestRow {
     reason: String,
     pid: u32,
     accelerator: String,
-    /// Packets of or to it that its rules do not allow, by reason.
+    /// Number of packets from or to the guest that the firewall dropped, by reason.
     dropped: BTreeMap<&'static str, u64>,
 }
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct StopQuery {
+    /// Shutdown timeout for VMs that do not set their own.
     deadline_s: Option<u64>,
-    /// Default: `deadline_s`, which is as long as an older CLI waits.
+    /// Timeout for all guests together. Defaults to `deadline_s`, because an older CLI waits no longer than
+    /// that.
     total_s: Option<u64>,
 }
 
-/// Binds the socket anew; a leftover of an earlier run is replaced.
+/// Binds the socket, replacing one that an earlier run left behind.
 pub(crate) fn bind(data_dir: &Path) -> io::Result<UnixListener> {
     let path = data_dir.join(SOCKET);
     match fs::remove_file(&path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    // A socket's path has at most 107 bytes; through the folder's handle any folder will do.
+    // A socket path is limited to 107 bytes. Binding through the directory's file descriptor works for any
+    // path length.
     let folder = File::open(data_dir)?;
     let listener = UnixListener::bind(format!("/proc/self/fd/{}/{SOCKET}", folder.as_raw_fd()))?;
     fs::set_permissions(&path, fs::Permissions::from_mode(0o600))?;
@@ -120,7 +123,7 @@ async fn stop_guests(
         total: Duration::from_secs(query.total_s.unwrap_or(deadline_s).min(MAX_TOTAL_S)),
     };
     let (done, report) = tokio::sync::oneshot::channel();
-    // In a task, so that an interrupted `hearth down` does not leave the shutdown half done.
+    // Run in a separate task, so that an interrupted `hearth down` does not leave the shutdown half done.
     node.tasks
         .clone()
         .spawn("guest shutdown", Kind::Background, async move {

@@ -23,7 +23,7 @@ async fn copy_volume(node: &Node, volume: &Volume) -> Result<(), VmError> {
     if node.volumes.copy_rbd(volume, &copying).await? {
         return Ok(());
     }
-    // The copy reports an unreadable source, or that the room was not enough.
+    // Freeing space is best effort: the copy itself fails if the source is unreadable or the disk is full.
     if let (Ok(bytes), Some(directory)) = (layers::largest_layer_bytes(&copying.from), copying.part.parent())
     {
         trash::make_room(node, directory, bytes + RESERVE_BYTES).await;
@@ -77,7 +77,7 @@ pub(crate) async fn rescue_disk(node: &Node, spec: &VmSpec) -> Result<Option<Dis
     }
 }
 
-/// The file of an image, downloaded if necessary.
+/// Returns the path of an image in the cache, downloading it if necessary.
 pub(crate) async fn cached_image(node: &Node, image: &ImageRef) -> Result<std::path::PathBuf, VmError> {
     let mut in_use = node.vms.images_in_use();
     if !node.images.has(image) {

@@ -1,5 +1,8 @@
-//! Decides whether a highly available guest may start here: the node's guard must hold its lease, and the control
-//! plane must have assigned the guest since the guard acquired it.
+//! Decides whether a highly available guest may start on this node.
+//!
+//! The node's guard (its fencing agent) must hold its lease, and the control plane must have assigned the
+//! guest after the guard acquired that lease. An older assignment may be stale: while the lease was lost, the
+//! guest may have failed over to another node, and starting it here too would run it twice.
 
 use std::path::Path;
 
@@ -18,7 +21,8 @@ pub(crate) enum FencingError {
     NotAssignedSince,
 }
 
-/// Milliseconds since boot, suspended or not: the guard's clock.
+/// Returns the milliseconds since boot, including time spent suspended. The guard uses the same clock.
+/// Returns `u64::MAX` on failure, which makes every lease look expired.
 pub(crate) fn boot_ms() -> u64 {
     let Ok(now) = clock_gettime(ClockId::CLOCK_BOOTTIME) else {
         return u64::MAX;

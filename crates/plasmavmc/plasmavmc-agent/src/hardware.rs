@@ -8,9 +8,10 @@ use crate::disks::image_format;
 use crate::error::VmError;
 use crate::node::Node;
 
-/// The hardware that a guest starts with; `media` is from [`fetch_media`].
+/// Returns the hardware that a guest starts with. `media` is the result of [`fetch_media`].
 pub(crate) fn of(spec: &VmSpec, media: &[Option<Medium>]) -> Result<Hardware, VmError> {
-    // A rescue image knows nothing of the VM, and should not see its TPM.
+    // A rescue image boots on default hardware: it is independent of the VM's settings, and must not see the
+    // VM's TPM.
     if spec.rescue.is_some() {
         return Ok(Hardware::default());
     }
@@ -62,7 +63,7 @@ pub(crate) fn of(spec: &VmSpec, media: &[Option<Medium>]) -> Result<Hardware, Vm
     })
 }
 
-/// The media of all drives. Downloads them, which may take minutes.
+/// Returns the media of all CD-ROM drives. Downloading them may take minutes.
 pub(crate) async fn fetch_media(node: &Node, spec: &VmSpec) -> Result<Vec<Option<Medium>>, VmError> {
     let mut media = Vec::new();
     for drive in 0..MAX_CDROMS {
@@ -72,12 +73,12 @@ pub(crate) async fn fetch_media(node: &Node, spec: &VmSpec) -> Result<Vec<Option
     Ok(media)
 }
 
-/// The image that belongs in a drive, counted from 0.
+/// Returns the image that the spec assigns to a drive. `drive` is zero-based, while the spec counts from 1.
 pub(crate) fn wanted_image(spec: &VmSpec, drive: usize) -> Option<&ImageRef> {
     spec.cdroms.get(&(u32::try_from(drive).ok()? + 1))
 }
 
-/// The image from the node's cache.
+/// Returns the medium for an image, downloading it into the node's cache if necessary.
 pub(crate) async fn medium(node: &Node, image: Option<&ImageRef>) -> Result<Option<Medium>, VmError> {
     let Some(image) = image else { return Ok(None) };
     Ok(Some(Medium {
@@ -95,7 +96,7 @@ const fn bus(bus: DiskBus) -> Bus {
     }
 }
 
-/// A rescue image always gets its keys.
+/// Whether the guest gets cloud-init data. A rescue image always does, because it needs the SSH keys.
 pub(crate) fn has_cloud_init(spec: &VmSpec) -> bool {
     spec.rescue.is_some() || !spec.settings().is_ok_and(|settings| settings.no_cloud_init)
 }

@@ -1,4 +1,5 @@
-//! What the agent reports to the monitor. The field names are read by monitors of other releases.
+//! The agent's health report for the monitor. The JSON field names must stay stable, because monitors of
+//! other releases read them.
 
 use std::sync::Arc;
 
@@ -15,14 +16,14 @@ const CEPH_LIMIT: std::time::Duration = std::time::Duration::from_secs(1);
 
 pub(crate) async fn report(State(node): State<Arc<Node>>) -> Result<Json<Value>, StatusCode> {
     let of_node = node.clone();
-    // A shared directory may hang.
+    // Scan on a blocking thread, because a shared directory may hang.
     let scan = tokio::task::spawn_blocking(move || {
         let roots = of_node.volumes.roots();
-        let found = roots.iter().flat_map(|(class, _, root)| {
+        let intact_volumes = roots.iter().flat_map(|(class, _, root)| {
             let volumes = volumes_in(class, root).into_iter();
             volumes.filter(|volume| check_layers(&root.join(&volume.volume_id).join(DISK)).is_ok())
         });
-        let volumes: Vec<String> = found.map(|volume| volume.volume_id).collect();
+        let volumes: Vec<String> = intact_volumes.map(|volume| volume.volume_id).collect();
         let volatility = of_node.volumes.shared_volatility().map(|why| why.to_string());
         (
             volumes,
@@ -34,7 +35,7 @@ pub(crate) async fn report(State(node): State<Arc<Node>>) -> Result<Json<Value>,
     let (findings, probes) = tokio::join!(node.network.host_findings(), node.network.probe_networks());
     let findings = findings.into_iter();
     let network =
-        findings.map(|found| json!({ "check": found.check, "cause": found.cause, "fix": found.cure, "project": found.project.unwrap_or_default() }));
+        findings.map(|finding| json!({ "check": finding.check, "cause": finding.cause, "fix": finding.cure, "project": finding.project.unwrap_or_default() }));
     let network: Vec<Value> = network.collect();
     let (volumes, shared_mounted, shared_volatility, pools) =
         scan.await.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)?;
@@ -52,7 +53,7 @@ pub(crate) async fn report(State(node): State<Arc<Node>>) -> Result<Json<Value>,
     })))
 }
 
-/// `None` without Ceph, or if it does not respond.
+/// Lists the RBD volumes. Returns `None` if Ceph is not configured or does not respond.
 async fn rbd_volumes(node: &Node) -> Option<Vec<plasmavmc_hypervisor::DiskId>> {
     tokio::time::timeout(CEPH_LIMIT, node.volumes.ceph.as_ref()?.pool.volume_ids())
         .await

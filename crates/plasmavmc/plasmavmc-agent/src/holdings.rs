@@ -1,6 +1,8 @@
-//! Tells the control plane which VMs and volumes exist on this node, before it says which should.
+//! Reports the VMs and volumes that exist on this node ("holdings") to the control plane, before receiving
+//! assignments.
 //!
-//! After a restore of Chainfire the control plane does not know the newer ones, and has old epochs of the others.
+//! This matters after a restore of Chainfire: the control plane then lacks the newer VMs and volumes, and has
+//! outdated epochs for the others.
 
 use std::fs::{self, File};
 use std::io::Read;
@@ -19,15 +21,16 @@ use crate::ceph::Ceph;
 use crate::node::Node;
 use crate::volumes::{DISK, read_note};
 
-/// Longest wait for the answer to one report.
+/// Timeout for the response to one report, and the delay before a failed RBD report is retried.
 const REPORT_LIMIT: Duration = Duration::from_secs(30);
-/// One report finds the orphans and the next confirms them; the third is for what changed in between.
+/// The first report reveals the orphans and the second confirms them. The third covers changes in between.
 const MAX_REPORTS: usize = 3;
 
-/// Reports until the control plane has recorded everything.
+/// Sends reports until the control plane has recorded everything.
 ///
 /// # Errors
-/// When the control plane cannot answer now. One that does not take reports is no error: it is of an older release.
+/// Fails if the control plane is unavailable. An older control plane that does not accept reports is not an
+/// error.
 pub(crate) async fn report(node: &Arc<Node>, channel: Channel) -> Result<(), Status> {
     exchange(node, channel.clone(), None).await?;
     if node.volumes.ceph.is_some() {
@@ -43,11 +46,13 @@ pub(crate) async fn report(node: &Arc<Node>, channel: Channel) -> Result<(), Sta
     Ok(())
 }
 
-/// Reports again with the RBD volumes, without holding up the session while Ceph is slow or down. Until then, the owner records in
-/// Ceph refuse an epoch that a restore has turned back.
+/// Reports again, including the RBD volumes. This runs in the background, so that a slow or unavailable Ceph
+/// does not delay the session. Until it succeeds, the owner records in Ceph reject any epoch that a restore
+/// has rolled back.
 async fn report_with_ceph(node: &Arc<Node>, channel: Channel) {
     let Some(ceph) = &node.volumes.ceph else { return };
     let session = ceph.inventories.fetch_add(1, Ordering::Relaxed) + 1;
+    // Stop retrying once a newer session has started its own report.
     while ceph.inventories.load(Ordering::Relaxed) == session {
         let reported = match node.volumes.prune_rbd(ceph).await {
             Ok(()) => exchange(node, channel.clone(), Some(ceph))
@@ -92,6 +97,7 @@ async fn exchange(node: &Arc<Node>, channel: Channel, ceph: Option<&Ceph>) -> Re
     Ok(())
 }
 
+/// Builds a report. SSH keys and user data are included only for the VMs in `confirmed`.
 async fn holdings(node: &Node, confirmed: &[String]) -> Result<Holdings, Status> {
     let mut vms = node.vms.assignments();
     for vm in vms.iter_mut().filter(|vm| !confirmed.contains(&vm.vm_id)) {
@@ -101,7 +107,7 @@ async fn holdings(node: &Node, confirmed: &[String]) -> Result<Holdings, Status>
         }
     }
     let roots = node.volumes.roots();
-    // A shared directory may hang.
+    // Scan on a blocking thread, because a shared directory may hang.
     let scan = tokio::task::spawn_blocking(move || {
         let found = roots.iter().flat_map(|(class, pool, root)| {
             let volumes = volumes_in(class, root)
@@ -137,6 +143,7 @@ fn stop(node: &Arc<Node>, ids: &[String]) {
     }
 }
 
+/// Lists the volumes in the directory `root`, with their sizes and epochs.
 pub(crate) fn volumes_in(class: &str, root: &Path) -> Vec<HeldVolume> {
     let directories = fs::read_dir(root).into_iter().flatten().flatten();
     let held = directories.filter_map(|directory| {
@@ -155,7 +162,8 @@ pub(crate) fn volumes_in(class: &str, root: &Path) -> Vec<HeldVolume> {
     held.collect()
 }
 
-/// The size in a qcow2 header. `qemu-img` would be refused while a guest has the file open.
+/// Reads the virtual size from a qcow2 header. `qemu-img` cannot be used, because a running guest locks the
+/// file.
 fn virtual_size(file: &Path) -> Option<u64> {
     let mut header = [0; 32];
     File::open(file).ok()?.read_exact(&mut header).ok()?;

@@ -1,4 +1,5 @@
-//! What this node's QEMU and CPU offer: keeps that current, and translates it for the control plane.
+//! The capabilities of this node's QEMU and CPU: refreshes them periodically, and converts them to and from
+//! the agent protocol.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,10 +9,10 @@ use plasmavmc_hypervisor::{Hypervisor, Machine, Platform};
 
 use crate::node::Node;
 
-/// How soon an upgraded QEMU is noticed. The KVM probe has its own, longer back-off.
+/// Interval between refreshes, which detect an upgraded QEMU. The KVM probe has its own, longer back-off.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Runs until the agent stops.
+/// Refreshes the capabilities of each hypervisor until the agent stops.
 pub(crate) async fn keep_current(node: Arc<Node>) {
     let refresh = async {
         loop {
@@ -67,7 +68,7 @@ pub(crate) fn running(machine: &dyn Machine) -> Option<RunningPlatform> {
     })
 }
 
-/// The user's choice of a machine type overrides the pinned one.
+/// Returns the platform to start a guest on. A machine type that the user has set overrides the pinned one.
 pub(crate) fn platform(spec: &VmSpec) -> Platform {
     let settings = spec.settings().unwrap_or_default();
     Platform {

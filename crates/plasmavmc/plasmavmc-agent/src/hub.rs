@@ -1,4 +1,5 @@
-//! The stream to the control plane: dialled by the agent, to any replica, again and again.
+//! The session with the control plane: a bidirectional gRPC stream that carries assignments to the agent and
+//! observations back. The agent connects to any replica's hub, and reconnects with back-off.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,11 +27,12 @@ use crate::node::Node;
 use crate::supervisor;
 use crate::volume_reconciler::VolumeReconciler;
 
-/// Version of the protocol spoken here.
+/// The version of the agent protocol that this agent implements.
 const PROTOCOL: u32 = 1;
-/// What it can do on a routed network.
+/// Features that this agent supports only on a routed network.
 const WHERE_ROUTED: [&str; 3] = [plasmavmc_client::nics::FEATURE, "security_groups", "networks"];
-/// What this agent can do on every host. Servers of release 42771329 check each of these, and VMs' records name some.
+/// Features that this agent supports on every host. None may be removed: servers of release 42771329 check
+/// each of them, and VM records refer to some.
 const FEATURES: &[&str] = &[
     plasmavmc_client::devices::FEATURE,
     plasmavmc_client::hardware::EXTENDED_FEATURE,
@@ -60,17 +62,18 @@ const FEATURES: &[&str] = &[
 ];
 /// How often the node's status is sent.
 const STATUS_EVERY: Duration = Duration::from_secs(10);
-/// Messages waiting for the stream; a hub that does not read them loses the stream.
+/// Capacity of the outgoing queue. If it stays full because the hub does not read, the session ends.
 const MAX_QUEUED: usize = 64;
-/// A compute-only node's relay gives each connection to the next server, and only the session's server expects it.
+/// Maximum number of connections to try for a console or transfer. The relay of a compute-only node sends
+/// each connection to the next server in turn, and only the server that holds the session expects the call.
 const MAX_ATTACH_ATTEMPTS: usize = 32;
-/// Longest wait for the first look at every VM.
+/// How long the inventory waits for every VM's first observation.
 const OWNERS_LIMIT: Duration = Duration::from_secs(10);
 const FIRST_PAUSE: Duration = Duration::from_millis(200);
 const MAX_PAUSE: Duration = Duration::from_secs(5);
-/// A stream that lasted this long was a good one: the next pause is short again.
+/// A session that lasts this long resets the reconnection back-off.
 const GOOD_STREAM: Duration = Duration::from_secs(30);
-/// Actions and consoles under way at once.
+/// Maximum number of concurrent actions, consoles and disk transfers.
 const MAX_SIDE_TASKS: usize = 64;
 const CONSOLE_QUEUE: usize = 16;
 
@@ -139,6 +142,7 @@ pub(crate) async fn keep_connected(
     }
 }
 
+/// One connection to a hub.
 struct Session<'a> {
     node: &'a Arc<Node>,
     volumes: &'a Arc<VolumeReconciler>,
@@ -147,7 +151,7 @@ struct Session<'a> {
     hub: &'a str,
 }
 
-/// What side tasks of a stream need.
+/// The state shared by the tasks that serve the hub's requests for actions, consoles and disk transfers.
 #[derive(Clone)]
 struct Side {
     node: Arc<Node>,
@@ -214,7 +218,7 @@ impl Session<'_> {
         }
     }
 
-    /// Hello, then everything that exists here.
+    /// Queues the `Hello` message, followed by the inventory of this node's VMs.
     async fn greet(
         &self,
         out: &mpsc::Sender<AgentMessage>,
@@ -266,7 +270,8 @@ impl Session<'_> {
         send(out, agent_message::Kind::Inventory(inventory)).await
     }
 
-    /// After a start the owners first look at their VMs; an inventory before that would miss them.
+    /// Waits until every VM's task has published an observation. Right after the agent starts, the inventory
+    /// would otherwise be incomplete.
     async fn wait_for_owners(&self) {
         let mut changed = self.node.observations.subscribe();
         let all_seen = async {
@@ -284,6 +289,8 @@ impl Session<'_> {
         }
     }
 
+    /// Sends the observations that have changed. `sent` holds the epoch and sequence number last sent for
+    /// each VM.
     async fn send_observations(
         &self,
         out: &mpsc::Sender<AgentMessage>,
@@ -387,6 +394,7 @@ impl Session<'_> {
         }
     }
 
+    /// Spawns a task for one of the hub's requests, or drops the request if too many are in progress.
     fn spawn_side<F>(&self, side: &Side, name: &'static str, work: impl FnOnce(Side) -> F)
     where
         F: Future<Output = ()> + Send + 'static,
@@ -437,7 +445,8 @@ async fn act(side: Side, action: Action) {
     }
 }
 
-/// Makes a call on a connection of its own, because it could congest the session's, to the server that expects it.
+/// Makes a call on a separate connection, so that its traffic cannot congest the session. Retries until the
+/// call reaches the server that expects it.
 async fn attach<T, F>(side: &Side, call: impl Fn(Channel) -> F) -> Result<T, Status>
 where
     F: Future<Output = Result<T, Status>>,
@@ -465,7 +474,7 @@ async fn transfer(side: Side, id: String) {
     }
 }
 
-/// Bridges one viewer and the guest until either goes.
+/// Relays a serial console or a tunnel between the hub and the guest, until either side closes it.
 async fn view(side: Side, open: OpenConsole) {
     let chunk = |data: Bytes, error: String| ConsoleChunk {
         console_id: open.console_id.clone(),
@@ -481,7 +490,7 @@ async fn view(side: Side, open: OpenConsole) {
     let attached = attach(&side, |channel| async {
         let mut client = AgentHubClient::new(channel);
         let (out, queue) = mpsc::channel(CONSOLE_QUEUE);
-        // The queue is empty: there is room.
+        // The queue is still empty, so this does not block.
         let _ = out.send(first.clone()).await;
         let response = timeout(HUB_LIMIT, client.console_attach(ReceiverStream::new(queue))).await;
         let inbound = response

@@ -15,7 +15,7 @@ use tonic::transport::Channel;
 
 use crate::images::{ImageSource, ImageStream};
 
-/// Timeout for a hub's first response, and for room in the queue to it.
+/// Timeout for a hub's first response, and for space in the queue of outgoing messages.
 pub(crate) const HUB_LIMIT: Duration = Duration::from_secs(15);
 
 /// A hub address that cannot be parsed.
@@ -32,11 +32,13 @@ pub(crate) fn dial(hub: &str, identity: Option<&Identity>) -> Result<Channel, Hu
     channel(hub, identity, &options).map_err(|e| HubAddressError(e.to_string()))
 }
 
-/// The channel of the stream that is open now, for everything else that is asked of a hub.
+/// The channel of the current session, shared with the other calls to the hub. It is empty while the agent is
+/// disconnected.
 #[derive(Debug, Clone)]
 pub(crate) struct CurrentHub {
     channel: Arc<Mutex<Option<Channel>>>,
-    /// All replicas: an image's bytes lie where it was imported.
+    /// The addresses of all replicas. They are tried in turn, because an image may exist only on the replica
+    /// that imported it.
     hubs: Arc<[String]>,
     identity: Identity,
 }
@@ -50,7 +52,7 @@ impl CurrentHub {
         }
     }
 
-    /// A token that says which VM its holder is.
+    /// Requests a token that proves a VM's identity.
     pub(crate) async fn vm_token(&self, request: VmTokenRequest) -> Result<String, tonic::Status> {
         let silent = || tonic::Status::unavailable("the control plane is unreachable");
         let mut hub = AgentHubClient::new(self.get().ok_or_else(silent)?);
@@ -91,7 +93,7 @@ impl ImageSource for CurrentHub {
                     continue;
                 };
                 let other = AgentHubClient::new(channel).fetch_image(request.clone()).await;
-                // What the first one said is reported, unless another one has the image.
+                // If no replica has the image, report the first error.
                 answer = other.or(answer);
             }
             let stream = answer.map_err(|s| s.message().to_owned())?.into_inner();

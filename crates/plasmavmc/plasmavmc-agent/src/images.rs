@@ -1,4 +1,8 @@
-//! Images on this node: fetched once by their sha256, verified, kept while used and while there is room.
+//! The node's image cache. Images are downloaded by their SHA-256 digest and verified. Unused ones are
+//! evicted when the cache exceeds its limit or the disk needs space.
+//!
+//! A download is written to a `.part` file and renamed only after verification, so a crash never leaves a
+//! partial image under its final name.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -14,72 +18,73 @@ use plasmavmc_client::agent::ImageRef;
 use sha2::{Digest, Sha256};
 use tokio::time::timeout;
 
-/// Longest wait for the next piece of an image.
+/// Timeout for opening a download, and for each of its chunks.
 const CHUNK_LIMIT: Duration = Duration::from_secs(30);
-/// Attempts at one image before the failure is reported; each goes on where the last one broke off.
+/// Number of attempts to download an image. Each resumes where the previous one stopped.
 const ATTEMPTS: u32 = 3;
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
-/// An image that was requested within this time does not yield to a lack of space: a volume may be about to copy it.
+/// An image that was requested within this time is not evicted to free disk space, because a volume may be
+/// about to copy it.
 const MIN_IDLE: Duration = Duration::from_secs(60);
 /// Largest image that is fetched: 256 GiB.
 const MAX_IMAGE_BYTES: u64 = 256 << 30;
 
-/// Why an image cannot be had.
+/// An error while obtaining an image.
 #[derive(Debug, Clone, thiserror::Error)]
 pub(crate) enum ImageError {
-    /// The reference itself is unusable.
+    /// The image reference has an invalid digest or size.
     #[error("image reference: {0}")]
     Reference(String),
-    /// What came is not what was promised.
+    /// The downloaded data does not match the reference's digest or size.
     #[error("image {sha256} was refused: {reason}")]
     Wrong { sha256: String, reason: String },
-    /// The disk of this node is full.
     #[error("the disk of this node is full: image {sha256} needs {size_bytes} bytes")]
     DiskFull { sha256: String, size_bytes: u64 },
-    /// The file system refused.
+    /// A file system operation failed.
     #[error("cannot {action} the image {sha256}: {source}")]
     Io {
         action: &'static str,
         sha256: String,
         source: Arc<io::Error>,
     },
-    /// The control plane could not deliver it.
+    /// The download from the control plane failed.
     #[error("cannot fetch the image {sha256}: {reason}")]
     Fetch { sha256: String, reason: String },
 }
 
-/// Most images that the control plane is told of.
+/// Maximum number of cached images that are reported to the control plane.
 const MAX_TOLD: usize = 256;
 
 fn is_sha256(text: &str) -> bool {
     text.len() == 64 && text.bytes().all(|b| b.is_ascii_hexdigit())
 }
 
-/// Where the bytes of images come from; the seam to the control plane.
+/// The source of image data: the control plane, or a fake in tests.
 pub(crate) trait ImageSource: Send + Sync + std::fmt::Debug {
-    /// Opens a stream of pieces from `offset` on.
+    /// Opens a stream of the image's data, starting at `offset`.
     fn open(&self, sha256: &str, offset: u64) -> BoxFuture<'_, Result<Box<dyn ImageStream>, String>>;
 }
 
-/// A running delivery.
+/// A download in progress.
 pub(crate) trait ImageStream: Send {
-    /// The next piece; `None` at the end.
+    /// Returns the next chunk, or `None` at the end.
     fn next(&mut self) -> BoxFuture<'_, Result<Option<Bytes>, String>>;
 }
 
 type Fetch = Shared<BoxFuture<'static, Result<PathBuf, ImageError>>>;
 
-/// The cache.
+/// A directory of verified images, each named by its SHA-256 digest.
 #[derive(Debug)]
 pub(crate) struct ImageCache {
     folder: PathBuf,
     limit_bytes: u64,
     source: Arc<dyn ImageSource>,
+    /// The downloads in progress, by digest.
     running: Mutex<BTreeMap<String, Fetch>>,
 }
 
 impl ImageCache {
-    /// Opens the folder and removes what an earlier run left half-made.
+    /// Opens the cache directory, and removes partial downloads left by an earlier run.
     pub(crate) fn open(folder: &Path, limit_mib: u64, source: Arc<dyn ImageSource>) -> io::Result<Self> {
         durable::create_dir_all(folder, durable::DEFAULT_DIR)?;
         let folder = folder.canonicalize()?;
@@ -105,19 +110,20 @@ impl ImageCache {
         self.folder.join(image.sha256.to_ascii_lowercase()).is_file()
     }
 
-    /// SHA-256 of the images that are here, at most [`MAX_TOLD`].
+    /// Returns the digests of the cached images, at most [`MAX_TOLD`].
     pub(crate) fn held(&self) -> Vec<String> {
         let entries = fs::read_dir(&self.folder).into_iter().flatten().flatten();
         let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
         let mut held: Vec<String> = names.filter(|name| is_sha256(name)).collect();
-        // Always the same ones: a control plane that hears of others each time would write each time.
+        // Sort before truncating. If the subset varied between reports, the control plane would write its
+        // record each time.
         held.sort();
         held.truncate(MAX_TOLD);
         held
     }
 
-    /// The verified file of an image. However many ask at once, it is fetched once. A caller may go
-    /// away; whoever still waits carries the fetch on.
+    /// Returns the path of a verified image, downloading it if necessary. Concurrent callers share one
+    /// download, which continues as long as any of them is waiting.
     pub(crate) async fn ensure(
         &self,
         image: &ImageRef,
@@ -173,7 +179,8 @@ impl ImageCache {
         result
     }
 
-    /// Removes unused images, least recently used first, until the cache fits its limit and `lacking` bytes are freed.
+    /// Removes the images that are not in `keep`, least recently used first, until the cache fits its limit
+    /// and `lacking` bytes have been freed.
     pub(crate) fn evict(&self, keep: &BTreeSet<String>, lacking: u64) -> io::Result<()> {
         let mut files: Vec<(SystemTime, u64, PathBuf)> = Vec::new();
         for entry in fs::read_dir(&self.folder)? {
@@ -205,7 +212,7 @@ impl ImageCache {
     }
 }
 
-/// The time of last use is the file's modification time; a failure only makes eviction less exact.
+/// Records the use of an image in its file's modification time. A failure only makes eviction less accurate.
 fn touch(path: &Path) {
     let touched = File::open(path).and_then(|f| f.set_modified(SystemTime::now()));
     if let Err(error) = touched {
@@ -213,7 +220,7 @@ fn touch(path: &Path) {
     }
 }
 
-/// One fetch of one image.
+/// The download of one image.
 struct Job {
     source: Arc<dyn ImageSource>,
     folder: PathBuf,
@@ -226,7 +233,7 @@ impl Job {
         let part = self.folder.join(format!("{}.part", self.sha256));
         let result = self.fetch(&part).await;
         if result.is_err() {
-            // Half an image helps nobody, least of all on a full disk.
+            // A partial image is useless, and may be filling the disk.
             let _ = fs::remove_file(&part);
         }
         result
@@ -253,7 +260,7 @@ impl Job {
         })
     }
 
-    /// Copies one stream. The inner error is worth another attempt, the outer one is not.
+    /// Appends the data of one stream to `file`. The inner error is retryable; the outer one is not.
     async fn stream(
         &self,
         file: &mut File,
@@ -327,7 +334,7 @@ mod tests {
     use super::*;
     use std::sync::atomic::{AtomicU32, Ordering};
 
-    /// Delivers `data` in pieces of 10 bytes and breaks off after `pieces` of them, `breaks` times.
+    /// Serves `data` in chunks of 10 bytes. The first `breaks` streams fail after two chunks.
     #[derive(Debug)]
     struct Shop {
         data: Vec<u8>,
@@ -407,7 +414,7 @@ mod tests {
         assert_eq!(
             shop.opened.load(Ordering::SeqCst),
             3,
-            "one fetch: two broken streams and a whole one"
+            "one download opens two failing streams and one complete stream"
         );
         assert_eq!(names(dir.path()), std::slice::from_ref(&image.sha256));
         cache.ensure(&image, &none).await.unwrap();
@@ -433,12 +440,12 @@ mod tests {
         assert!(names(dir.path()).is_empty());
     }
 
-    /// Runs the test below with a file system of 64 KiB in a mount namespace of its own.
+    /// Runs the test below on a 64 KiB file system in a private mount namespace.
     #[test]
     fn a_full_disk_is_said_and_leaves_no_file() {
         let dir = tempfile::tempdir().unwrap();
         let script = "mount -t tmpfs -o size=64k none \"$1\" && cd \"$1\" && \
-                      exec \"$0\" --exact images::tests::a_full_disk_inside --ignored";
+                      exec \"$0\" --exact images::tests::full_disk_in_mount_namespace --ignored";
         let exe = std::env::current_exe().unwrap();
         let mut command = std::process::Command::new("unshare");
         command
@@ -458,10 +465,10 @@ mod tests {
     }
 
     #[tokio::test]
-    #[ignore = "run by `a_full_disk_is_said_and_leaves_no_file` on a tiny file system"]
+    #[ignore = "run by `full_disk_is_reported_and_leaves_no_file` on a tiny file system"]
     async fn a_full_disk_inside() {
         let here = std::env::current_dir().unwrap();
-        // It would fit, but only by using the reserve.
+        // The image would fit only by using the disk's reserve.
         let (shop, image) = shop(&[9; 56_000], 0);
         let cache = ImageCache::open(&here.join("images"), 1, shop).unwrap();
         let error = cache.ensure(&image, &BTreeSet::new()).await.unwrap_err();
@@ -504,7 +511,7 @@ mod tests {
             cache.evict(&keep, lacking).unwrap();
             assert_eq!(names(dir.path()).len(), left);
         }
-        assert!(cache.has(&image), "it was just requested");
+        assert!(cache.has(&image), "a recently requested image is not evicted");
     }
 
     #[tokio::test]

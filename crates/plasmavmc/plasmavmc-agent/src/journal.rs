@@ -1,7 +1,10 @@
-//! What the agent must not forget: per VM the highest epoch, the last assignment, and how it ended;
-//! per action, that it was begun and how it ended.
+//! The agent's durable state.
 //!
-//! One small file per VM, replaced atomically and synced before anything is done about it.
+//! Each VM has a small file with its highest epoch, its last assignment, and whether its guest has shut
+//! itself down. One more file records which actions were started and how they ended.
+//!
+//! Files are replaced atomically and synced before the agent acts on them, so a crash leaves either the old
+//! or the new record.
 
 mod progress;
 mod running;
@@ -22,15 +25,16 @@ use serde::{Deserialize, Serialize};
 pub(crate) use progress::{HeldMove, Incoming, Progress, TransferStats};
 pub(crate) use running::Running;
 
-/// Version of the files' format; newer ones are refused.
+/// Version of the file format. Files with a newer version are rejected.
 const FORMAT: u32 = 1;
-/// Results of actions that are remembered. A hub repeats an action within minutes, not thousands later.
+/// Number of action results that are retained. A hub repeats an action within minutes, long before this many
+/// others have run.
 const MAX_ACTIONS: usize = 1024;
-/// How long the highest epoch of a VM that is gone is kept.
+/// How long the record of a removed VM, and thus its highest epoch, is retained.
 const GONE_KEPT: Duration = Duration::from_secs(30 * 24 * 3600);
 const ACTIONS: &str = "actions.json";
 
-/// What went wrong with a journal file.
+/// An I/O or format error in a journal file.
 #[derive(Debug, thiserror::Error)]
 #[error("journal `{path}`")]
 pub(crate) struct JournalError {
@@ -47,18 +51,20 @@ impl JournalError {
 /// The record of one VM.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Entry {
-    /// Highest epoch ever assigned; lower ones are refused for ever.
+    /// The highest epoch ever assigned. Assignments with a lower epoch are stale, and are rejected.
     pub(crate) highest_epoch: u64,
-    /// The last assignment taken over.
+    /// The last accepted assignment.
     pub(crate) assignment: Option<Assignment>,
-    /// Epoch and generation in which the guest has ended by itself: it is not started again in them.
+    /// The epoch and power generation in which the guest stopped by itself. It is not restarted until one of
+    /// them changes.
     pub(crate) guest_off: Option<(u64, u64)>,
-    /// Nothing of the VM is left; only the epoch is kept.
+    /// Whether the VM has been removed from this node. The record remains only for its epoch.
     pub(crate) gone: bool,
-    /// Pauses and resets.
+    /// The progress of pauses, resets, migrations and disk moves.
     pub(crate) progress: Progress,
 }
 
+/// The on-disk form of an [`Entry`].
 #[derive(Debug, Serialize, Deserialize)]
 struct StoredEntry {
     format: u32,
@@ -71,14 +77,14 @@ struct StoredEntry {
     progress: Progress,
 }
 
-/// How an action ended; `None` while it is being done.
+/// An action requested by the hub. `outcome` is `None` while the action is in progress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ActionRecord {
     pub(crate) id: String,
     pub(crate) outcome: Option<Result<(), String>>,
 }
 
-/// The folder of journal files.
+/// The directory of journal files.
 #[derive(Debug)]
 pub(crate) struct Journal {
     folder: PathBuf,
@@ -86,7 +92,8 @@ pub(crate) struct Journal {
 }
 
 impl Journal {
-    /// Opens or makes the folder and reads every record.
+    /// Opens or creates the journal, and returns every VM's record. A damaged record is an error: treating it
+    /// as absent would forget the VM's epoch.
     pub(crate) fn open(folder: &Path) -> Result<(Self, Vec<(MachineId, Entry)>), JournalError> {
         let failed = |source| JournalError {
             path: folder.to_owned(),
@@ -108,7 +115,7 @@ impl Journal {
                 source,
             })?;
             if entry.gone && is_old(&path) {
-                // Nobody can send an assignment that old any more.
+                // No stale assignment can arrive after this long.
                 let _ = fs::remove_file(&path);
                 continue;
             }
@@ -128,7 +135,7 @@ impl Journal {
         ))
     }
 
-    /// Stores the record of a VM; on disk when this returns.
+    /// Stores the record of a VM. It is durable when this returns.
     pub(crate) fn put(&self, id: &MachineId, entry: &Entry) -> Result<(), JournalError> {
         let stored = StoredEntry {
             format: FORMAT,
@@ -141,13 +148,13 @@ impl Journal {
         self.write(&format!("{id}.vm"), &stored)
     }
 
-    /// The record of an action, if it was ever begun.
+    /// Returns the record of an action that was started earlier.
     pub(crate) fn action(&self, id: &str) -> Option<ActionRecord> {
         let actions = self.actions.lock().unwrap_or_else(PoisonError::into_inner);
         actions.iter().find(|a| a.id == id).cloned()
     }
 
-    /// Stores that an action is begun (`None`) or how it ended.
+    /// Durably records the start or the outcome of an action.
     pub(crate) fn put_action(&self, record: ActionRecord) -> Result<(), JournalError> {
         let mut actions = self.actions.lock().unwrap_or_else(PoisonError::into_inner);
         actions.retain(|a| a.id != record.id);
@@ -155,7 +162,8 @@ impl Journal {
             actions.pop_front();
         }
         actions.push_back(record);
-        // Written under the lock: two writers must not overtake each other. It is held for one small write.
+        // Write while holding the lock, so that an older list cannot overwrite a newer one. The write is
+        // small.
         self.write(ACTIONS, &*actions)
     }
 
@@ -267,7 +275,7 @@ mod tests {
                 outcome: Some(Ok(())),
             })
             .unwrap();
-        assert_eq!(journal.action("a"), None, "the oldest goes first");
+        assert_eq!(journal.action("a"), None, "the oldest action is evicted first");
     }
 
     #[test]

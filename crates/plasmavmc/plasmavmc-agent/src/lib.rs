@@ -1,8 +1,8 @@
-//! The node agent: makes the VMs that the control plane assigns to this node, and says what is.
+//! The node agent: runs the VMs that the control plane assigns to this node, and reports their actual state.
 //!
-//! It does not know where VMs should run, who may ask for them, or where state is kept; it never talks
-//! to the store but for its own node's lease. It does not know how a hypervisor works
-//! (`plasmavmc-hypervisor` does).
+//! The agent does not know where VMs should run, who may request them, or where cluster state is stored. It
+//! uses Chainfire only for its own node's lease. Hypervisor details are in `plasmavmc-hypervisor`. A "hub" is
+//! the control-plane endpoint that agents connect to.
 //!
 //! Entry points: [`Config`], [`run`]; while the agent is stopped, [`stop_guests`] and [`restore_host`].
 //!
@@ -16,11 +16,12 @@
 //! `storage`, `copy`, `disks`; `node` (shared resources); `vm_table`, `net`, `images`, `volumes`, `journal`.
 //!
 //! Invariants:
-//! * An assignment is in the journal, synced, before it is acted on or acknowledged; an epoch lower than
-//!   one ever journaled is refused.
-//! * One task owns one VM; assignments are levels, not commands: a newer one replaces an older one.
-//! * The end of the agent, in whatever way, touches no guest. The next start adopts what runs and starts
-//!   what should run, with or without a control plane.
+//! * An assignment is synced to the journal before it is acted on or acknowledged. An assignment whose epoch
+//!   is lower than any journaled one is rejected.
+//! * Each VM is owned by one task. An assignment is a desired state, not a command: a newer one replaces an
+//!   older one.
+//! * Guests keep running when the agent exits or crashes. On its next start, the agent adopts the running
+//!   guests and starts those that should run, even without a control plane.
 //! * A disk that once existed is never created again, and only `trash::retire` removes or replaces one.
 
 mod blocked_merges;
@@ -93,51 +94,41 @@ use journal::Journal;
 use net::Network;
 use node::{Node, Parts};
 
-/// Connections to the metrics port at once.
+/// Maximum number of concurrent connections to the metrics port.
 const MAX_METRICS_CONNECTIONS: usize = 16;
 const LOCK_FILE: &str = "agent.lock";
 
-/// Why the agent cannot start.
+/// An error that prevents the agent from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum AgentError {
-    /// The node's certificate.
+    /// The node's certificate cannot be loaded.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// The certificate is not this node's.
+    /// The certificate belongs to another identity than this node.
     #[error("the certificate is `{found}`; this is node `{node}` and needs `node/{node}`")]
     WrongIdentity {
-        /// Identity of the certificate.
+        /// The identity in the certificate.
         found: String,
-        /// Name in the configuration.
+        /// The node name in the configuration.
         node: String,
     },
-    /// The data folder.
     #[error("cannot use the data directory `{path}`")]
-    DataDir {
-        /// The folder.
-        path: PathBuf,
-        /// Why not.
-        source: std::io::Error,
-    },
-    /// Another agent uses the data folder.
+    DataDir { path: PathBuf, source: std::io::Error },
     #[error("another agent uses the data directory `{0}`; stop it first")]
     Locked(PathBuf),
-    /// The journal, the images or the network.
+    /// A startup step failed, such as opening the journal, the image cache or the network.
     #[error("cannot {0}")]
     Start(&'static str, #[source] Box<dyn std::error::Error + Send + Sync>),
-    /// The hypervisor.
     #[error(transparent)]
     Hypervisor(#[from] HypervisorError),
-    /// The metrics port.
+    /// The metrics port cannot be bound.
     #[error(transparent)]
     Bind(#[from] BindError),
-    /// Chainfire's addresses.
+    /// The Chainfire client cannot be created from the configuration.
     #[error(transparent)]
     Chainfire(#[from] chainfire_client::Error),
-    /// The list of hubs is empty.
     #[error("`hubs` is empty; list the addresses of the control-plane nodes")]
     NoHubs,
-    /// No resolver is configured.
     #[error(
         "no DNS resolver is configured; set `resolvers` in `[agent]` to the addresses of the cluster's FlashDNS servers"
     )]
@@ -150,10 +141,10 @@ fn start_error<E: std::error::Error + Send + Sync + 'static>(
     move |error| AgentError::Start(what, Box::new(error))
 }
 
-/// Starts the agent's tasks in `tasks` and returns when `tasks` is asked to stop. Guests run on.
+/// Spawns the agent's tasks in `tasks`, and returns when `tasks` is stopped. Guests keep running.
 ///
 /// # Errors
-/// [`AgentError`] when it cannot start; later failures end the group through `tasks`.
+/// Returns an error if the agent cannot start. Later failures stop the task group instead.
 pub fn run(mut config: Config, tasks: Tasks) -> RoleFuture<AgentError> {
     Box::pin(async move {
         if config.agent.hubs.is_empty() {
@@ -270,7 +261,7 @@ pub async fn restore_host(data_dir: &Path) -> Result<(), AgentError> {
     restored.map_err(start_error("restore the host's network"))
 }
 
-/// One agent per data folder: two would each think that the guests are theirs.
+/// Locks the data directory. Two agents on one directory would both try to manage the same guests.
 fn lock(data_dir: &Path) -> Result<nix::fcntl::Flock<fs::File>, AgentError> {
     let path = data_dir.join(LOCK_FILE);
     let file = fs::File::options()

@@ -1,4 +1,4 @@
-//! Planned ends of the agent: announcing a shutdown, and restarting when its data directory is replaced.
+//! Planned exits of the agent: announcing a shutdown, and restarting when the data directory is replaced.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
@@ -17,7 +17,7 @@ use crate::node::Node;
 pub(crate) const ANNOUNCE_LIMIT: Duration = Duration::from_secs(5);
 const LOCK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Tells any control-plane node that this one stops on purpose. Returns whether one has recorded it within `limit`.
+/// Notifies the control plane of a planned shutdown. Returns whether any replica recorded it within `limit`.
 pub(crate) async fn announce_shutdown(node: &Node, whole_node: bool, limit: Duration) -> bool {
     let request = Shutdown {
         incarnation: node.incarnation.clone(),
@@ -47,8 +47,9 @@ pub(crate) async fn announce(
     recorded
 }
 
-/// Fails once `path` is another file than the lock that this agent holds, as when a late mount covers the data directory. The
-/// journal, the lock and the control socket are then those of a hidden directory.
+/// Fails once `path` no longer refers to the lock file that this agent holds, as when a late mount covers the
+/// data directory. The agent must then restart, because its journal, lock and control socket are in the
+/// hidden directory.
 pub(crate) async fn watch_lock(path: PathBuf, tasks: Tasks) -> Result<(), TaskError> {
     let identity = || path.metadata().map(|file| (file.dev(), file.ino()));
     let held = identity()?;

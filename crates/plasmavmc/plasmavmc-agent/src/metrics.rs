@@ -1,4 +1,4 @@
-//! The agent's metrics, all of them read from what the agent holds anyway.
+//! The agent's Prometheus metrics. They are computed on each scrape from the agent's existing state.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -14,7 +14,7 @@ use prometheus_client::metrics::gauge::Gauge;
 
 use crate::node::Node;
 
-/// Reads the node when the metrics are asked for.
+/// Collects the metrics of the node and its guests.
 #[derive(Debug)]
 struct Guests(Weak<Node>);
 
@@ -93,7 +93,7 @@ impl Collector for Guests {
     }
 }
 
-/// Registers them.
+/// Registers the agent's metrics.
 pub(crate) fn register(health: &Health, node: &Arc<Node>) {
     let guests = Guests(Arc::downgrade(node));
     health.register(|registry| registry.register_collector(Box::new(guests)));

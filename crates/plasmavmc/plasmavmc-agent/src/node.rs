@@ -1,4 +1,4 @@
-//! The resources that all VMs of this node share. Starts no task: `supervisor` does.
+//! The resources that all VMs of this node share. The VMs' tasks are started by `supervisor`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -116,13 +116,13 @@ impl Node {
         })
     }
 
-    /// Whether fencing allows a highly available guest to start now.
+    /// Fails if fencing forbids a highly available guest to start now.
     pub(crate) fn may_start_movable(&self, id: &MachineId) -> Result<(), FencingError> {
         fencing::check_start(self.config.guard_dir.as_deref(), self.vms.assigned_ms(id))
     }
 
-    /// Handles a VM that is no longer assigned. A removed VM is forgotten; any other is left alone, because only an
-    /// explicit deletion destroys data.
+    /// Handles a VM that is no longer assigned. If it has been removed, its observation is dropped. Otherwise
+    /// it is left untouched, because only an explicit deletion may destroy data.
     pub(crate) fn unassigned(&self, id: &MachineId) {
         if !self.observations.forget_gone(id) {
             tracing::warn!(vm = %id, "the VM is no longer assigned to this node; leaving it untouched");

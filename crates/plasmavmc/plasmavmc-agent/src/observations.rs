@@ -1,4 +1,5 @@
-//! The last observation of every VM, for whichever stream to the control plane is open.
+//! The latest observation of each VM. VM tasks publish here, and the current session sends the changes to the
+//! control plane.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -7,7 +8,7 @@ use plasmavmc_client::agent::{Observed, VmState};
 use plasmavmc_hypervisor::MachineId;
 use tokio::sync::watch;
 
-/// Bounded by the number of VMs: a newer observation of a VM replaces the older one.
+/// Holds one observation per VM, so memory use stays bounded while the control plane is unreachable.
 #[derive(Debug)]
 pub(crate) struct Observations {
     latest: Mutex<BTreeMap<MachineId, Observed>>,
@@ -22,7 +23,7 @@ impl Observations {
         }
     }
 
-    /// Stores an observation unless it says what the last one said. Numbers it within its epoch.
+    /// Stores an observation with the VM's next sequence number, unless it equals the previous one.
     pub(crate) fn put(&self, id: &MachineId, mut observed: Observed) {
         let mut latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
         let last = latest.get(id);
@@ -40,7 +41,7 @@ impl Observations {
         self.version.send_modify(|v| *v += 1);
     }
 
-    /// Forgets a VM that is gone.
+    /// Drops the observation of a VM that has been removed. Returns `false` if the VM still exists.
     pub(crate) fn forget_gone(&self, id: &MachineId) -> bool {
         let mut latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
         let gone = latest.get(id).is_none_or(|o| o.state() == VmState::Gone);
@@ -50,7 +51,7 @@ impl Observations {
         gone
     }
 
-    /// All of them, by id.
+    /// Returns a snapshot of all observations.
     pub(crate) fn all(&self) -> BTreeMap<MachineId, Observed> {
         self.latest.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -63,7 +64,7 @@ impl Observations {
             .any(|guest| guest.movable)
     }
 
-    /// Changes whenever any of them does.
+    /// Returns a receiver that is notified whenever an observation changes.
     pub(crate) fn subscribe(&self) -> watch::Receiver<u64> {
         self.version.subscribe()
     }

@@ -18,10 +18,11 @@ use crate::lifetime::{ANNOUNCE_LIMIT, announce};
 use crate::shutdown::{self, POWER_BUTTON_INTERVAL, ShutdownLimits};
 use crate::{AgentError, Config, lock, session, start_error};
 
-/// Stops the guests of a stopped agent. Its next run starts them again.
+/// Stops the guests while the agent is not running. The agent starts them again on its next run.
 ///
 /// # Errors
-/// [`AgentError::Locked`] while the agent runs; others if the journal or a hypervisor cannot be opened.
+/// [`AgentError::Locked`] if the agent is running; other errors if the journal or a hypervisor cannot be
+/// opened.
 #[hearth_service::boxed]
 pub async fn stop_guests(config: Config, limits: ShutdownLimits) -> Result<StopReport, AgentError> {
     let path = config.service.data_dir.clone();
@@ -46,7 +47,8 @@ pub async fn stop_guests(config: Config, limits: ShutdownLimits) -> Result<StopR
     let assignments: Vec<Assignment> = vms.iter().map(|(_, vm)| vm.clone()).collect();
 
     let incarnation = uuid::Uuid::now_v7().to_string();
-    // Only running HA guests concern the rest of the cluster.
+    // The cluster needs to know about the shutdown only if HA guests are running. Without an identity, it is
+    // not contacted.
     let identity = Identity::load(&config.tls).ok().filter(|_| {
         plasmavmc_hypervisor::movable_machines(&host.data_dir).is_ok_and(|guests| !guests.is_empty())
     });
@@ -70,7 +72,8 @@ pub async fn stop_guests(config: Config, limits: ShutdownLimits) -> Result<StopR
     Ok(shutdown::report(outcomes, &assignments, is_announced))
 }
 
-/// Makes the control-plane nodes wait for this one, as its agent would.
+/// Holds the node's session with `is_stopping` set, as the agent would, so that control-plane nodes delay
+/// their own shutdown until the guests have stopped.
 async fn hold_session(
     config: &Config,
     identity: Option<Identity>,
@@ -97,6 +100,7 @@ async fn hold_session(
     std::future::pending().await
 }
 
+/// Presses the guest's power button until it shuts down, and kills it once `grace` has passed.
 async fn stop(
     registry: &HypervisorRegistry,
     id: &MachineId,
@@ -111,7 +115,7 @@ async fn stop(
     let Adopted::Running(mut machine) = registry.get(hypervisor)?.adopt(id).await? else {
         return Ok(StopOutcome::WasOff);
     };
-    // A migrating guest may already run on the other node.
+    // Never resume a migrating guest, because it may already be running on the other node.
     let is_migrating = progress.handed_over.is_some()
         || vm.is_some_and(|vm| vm.migrate_in.is_some() || vm.migrate_out.is_some());
     let deadline = Instant::now() + grace;

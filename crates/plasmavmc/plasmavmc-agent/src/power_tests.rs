@@ -1,11 +1,11 @@
-//! Pauses and resets of an imitated guest, with the agent cut off at every point.
+//! Tests of pausing and resetting a fake guest, with the agent restarted at each step.
 
 use plasmavmc_client::agent::{Assignment, Power, VmState};
 
 use crate::journal::{Entry, Journal, Progress};
 use crate::vm_tests::{World, id, wanted};
 
-/// Something else about the guest's CPUs, without a change of power.
+/// Returns an assignment that changes the pause state or the reset count, without a new power request.
 fn act(generation: u64, paused: bool, resets: u64) -> Assignment {
     Assignment {
         generation,
@@ -26,7 +26,7 @@ async fn a_pause_lasts_until_it_is_lifted_whoever_restarts() {
     world.restart().await;
     let still = world.observed_with(VmState::Running, |o| o.paused).await;
     assert_eq!((still.pid, still.reason.as_str()), (paused.pid, ""));
-    // The wish to go on comes while nobody listens.
+    // The guest is resumed by an agent process other than the one that paused it.
     world.stop_agent().await;
     world.restart().await;
     world.assign(act(2, false, 0)).unwrap();
@@ -34,7 +34,7 @@ async fn a_pause_lasts_until_it_is_lifted_whoever_restarts() {
         .observed_with(VmState::Running, |o| !o.paused && o.observed_generation == 2)
         .await;
     assert_eq!((runs.pid, world.host.starts()), (paused.pid, 1));
-    // A graceful stop wakes a paused guest: it could not hear its button.
+    // A graceful stop resumes a paused guest, which could not react to the power button otherwise.
     world.assign(act(3, true, 0)).unwrap();
     world.observed_with(VmState::Running, |o| o.paused).await;
     let stop = Assignment {
@@ -87,7 +87,8 @@ async fn a_reset_is_one_reset_wherever_the_agent_is_cut_off() {
     };
     world.assign(act(1, false, 0)).unwrap();
     let first = world.observed(VmState::Running).await;
-    // What stood in the journal, whether the guest stood still, whether it had been reset.
+    // Each crash point: the journaled progress, whether the guest was paused, and whether it had already been
+    // reset.
     let cuts = [
         (begun(1), false, false),
         (begun(2), true, false),
@@ -115,21 +116,33 @@ async fn a_reset_is_one_reset_wherever_the_agent_is_cut_off() {
             .observed_with(VmState::Running, |o| o.resets == number && o.reason.is_empty())
             .await;
         assert_eq!((seen.pid, seen.paused), (first.pid, false));
-        assert_eq!(u64::from(world.host.resets(&id())), number, "cut {number}");
-        // Told again, it does nothing.
+        assert_eq!(
+            u64::from(world.host.resets(&id())),
+            number,
+            "crash point {number}"
+        );
+        // Repeating the assignment does not reset the guest again.
         world.assign(act(1 + number, false, number)).unwrap();
         world.restart().await;
         world
             .observed_with(VmState::Running, |o| o.resets == number)
             .await;
-        assert_eq!(u64::from(world.host.resets(&id())), number, "told again {number}");
+        assert_eq!(
+            u64::from(world.host.resets(&id())),
+            number,
+            "repeated assignment {number}"
+        );
     }
     // A paused guest is reset and stays paused.
     world.assign(act(9, true, 5)).unwrap();
     world
         .observed_with(VmState::Running, |o| o.paused && o.resets == 5)
         .await;
-    assert_eq!(world.host.resets(&id()), 4, "it notices when it goes on");
+    assert_eq!(
+        world.host.resets(&id()),
+        4,
+        "the guest counts the reset only once it resumes"
+    );
     world.assign(act(10, false, 5)).unwrap();
     world.observed_with(VmState::Running, |o| !o.paused).await;
     assert_eq!((world.host.resets(&id()), world.host.starts()), (5, 1));
@@ -183,7 +196,11 @@ async fn neither_a_pause_nor_a_reset_starts_a_guest_that_has_switched_itself_off
     let off = world
         .observed_with(VmState::Stopped, |o| o.observed_generation == 2)
         .await;
-    assert_eq!((off.resets, off.paused), (1, false), "a reset of nothing is void");
+    assert_eq!(
+        (off.resets, off.paused),
+        (1, false),
+        "resetting a stopped guest has no effect"
+    );
     assert_eq!(world.host.starts(), 1);
     let start = Assignment {
         power_generation: 3,

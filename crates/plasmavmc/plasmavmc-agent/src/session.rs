@@ -1,4 +1,5 @@
-//! The node's lease on Chainfire: this node is alive, whatever the control plane does.
+//! The node's lease in Chainfire. It shows that the node is alive, independently of the agent's connection to
+//! the control plane.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,22 +14,22 @@ use tokio::sync::watch;
 
 use crate::net::Edge;
 
-/// Time to live of the lease; it is renewed three times within.
+/// Time to live of the lease, which is renewed three times per period.
 const TTL_S: i64 = 15;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// How the node stands with its cluster.
+/// The state of the node's registration with the cluster.
 #[derive(Debug, Default)]
 pub(crate) struct State {
-    /// Published in the node's key.
+    /// The flags that are published in the node's session key.
     pub(crate) published: watch::Sender<Session>,
-    /// The control plane has sent the assignments on the current connection.
+    /// Whether the control plane has sent the assignments on the current connection.
     pub(crate) has_synced: AtomicBool,
     has_lease: AtomicBool,
 }
 
 impl State {
-    /// Keeps `has_ha_guests` current. Never returns while `observations` exists.
+    /// Keeps `has_ha_guests` up to date. Never returns while `observations` exists.
     pub(crate) async fn follow(&self, observations: &crate::observations::Observations) {
         let mut changed = observations.subscribe();
         changed.mark_changed();
@@ -45,7 +46,7 @@ impl State {
     }
 }
 
-/// Value of the node's key.
+/// The value of the node's session key.
 #[derive(Debug, Serialize)]
 struct SessionRecord<'a> {
     format: u32,
@@ -57,8 +58,8 @@ struct SessionRecord<'a> {
     is_stopping: bool,
 }
 
-/// Holds `/plasmavmc/v1/sessions/NODE` until the agent stops. It then expires by itself: an agent that
-/// is only restarted is not seen to be gone.
+/// Holds the key `/plasmavmc/v1/sessions/NODE` until the agent stops. The lease is left to expire rather than
+/// revoked, so that a quick restart of the agent does not make the node appear down.
 pub(crate) async fn hold(
     client: Client,
     node: String,
@@ -96,7 +97,7 @@ pub(crate) async fn hold(
     }
 }
 
-/// Returns when the lease is lost.
+/// Acquires a lease and keeps the key up to date. Returns when the lease is lost.
 async fn hold_once(
     client: &Client,
     key: &str,

@@ -18,16 +18,17 @@ pub(crate) const POWER_BUTTON_INTERVAL: Duration = Duration::from_secs(3);
 /// How long guests may take to shut down with their node.
 #[derive(Debug, Clone, Copy)]
 pub struct ShutdownLimits {
-    /// For a VM without a shutdown timeout of its own.
+    /// The timeout for a VM that does not set its own.
     pub guest: Duration,
-    /// For all together.
+    /// The timeout for all guests together.
     pub total: Duration,
 }
 
-/// `None` for a guest that could not be stopped.
+/// How each guest was stopped; `None` if stopping it failed.
 pub(crate) type Outcomes = BTreeMap<MachineId, Option<StopOutcome>>;
 
-/// Calls `stop` for each VM when its turn has come, with the time that it may take.
+/// Calls `stop` for each VM, passing its grace period, once the VMs of its project that start later have
+/// stopped. A VM stops waiting for them when the total timeout draws near.
 pub(crate) async fn in_order<F: Future<Output = Option<StopOutcome>>>(
     vms: &[(MachineId, Assignment)],
     limits: ShutdownLimits,
@@ -63,6 +64,8 @@ pub(crate) async fn in_order<F: Future<Output = Option<StopOutcome>>>(
     futures::future::join_all(stops).await.into_iter().collect()
 }
 
+/// Summarizes a shutdown. If it could not be announced, the report also lists the HA guests whose root disk
+/// is local.
 pub(crate) fn report(outcomes: Outcomes, vms: &[Assignment], is_announced: bool) -> StopReport {
     let mut report = StopReport::default();
     for (id, outcome) in outcomes {
@@ -92,7 +95,8 @@ mod tests {
     use super::*;
     use crate::start_order::tests::vm;
 
-    /// The guests with their timeouts, as they finish. `app` hangs until `awaited` has stopped.
+    /// Returns the guests and their grace periods, in the order in which they stop. `app` hangs until
+    /// `awaited` has stopped.
     async fn finished(awaited: &str, total: Duration) -> Vec<(String, u64)> {
         let vms = [
             vm("a/db", r#""start_order":1,"shutdown_timeout_s":100"#),

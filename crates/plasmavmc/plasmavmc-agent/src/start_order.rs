@@ -1,10 +1,12 @@
-//! The order in which the VMs of the journal start after a boot. Each project has its own, so no tenant delays another.
+//! The order in which journaled VMs start after the host boots. Each project has its own order, so no tenant
+//! delays another.
 //!
 //! ```text
 //!   Starting ──an earlier VM blocks──> Waiting ──its turn──> Starting ──its guest runs──> Started
 //! ```
 //!
-//! A VM leaves the queue when it should not run here, and skips it when a user starts it. VMs that are assigned later never enter.
+//! A VM leaves the queue when it should no longer run on this node, and bypasses it when a user starts it.
+//! VMs that are assigned after the agent has started never enter the queue.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -14,7 +16,8 @@ use plasmavmc_client::agent::Assignment;
 use plasmavmc_hypervisor::MachineId;
 use tokio::time::Instant;
 
-/// How long a VM that could start waits for an earlier one that cannot. Longer than the back-off between failed starts.
+/// How long a VM that is ready waits for an earlier VM that cannot start. It exceeds the back-off between
+/// failed starts.
 const BLOCKED_LIMIT: Duration = Duration::from_secs(300);
 
 /// A VM's place in the order of starts and shutdowns.
@@ -56,10 +59,10 @@ enum State {
 #[derive(Debug)]
 struct Slot {
     position: Position,
-    /// A later one is a user's request, which does not wait.
+    /// The power generation at boot. A different one means a user's request, which bypasses the queue.
     power_generation: u64,
     state: State,
-    /// Its retries do not queue again.
+    /// Whether the VM has been allowed to start. If so, its retries do not wait again.
     had_turn: bool,
 }
 
@@ -81,7 +84,7 @@ impl StartQueue {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes over a changed assignment.
+    /// Applies a changed assignment.
     pub(crate) fn update(&self, id: &MachineId, vm: &Assignment) {
         if let Some(slot) = self.lock().get_mut(id) {
             slot.position = Position::of(vm);
@@ -104,7 +107,7 @@ impl StartQueue {
         }
     }
 
-    /// Notes that something other than the order keeps the VM from starting.
+    /// Records that something other than the start order prevents the VM from starting.
     pub(crate) fn cannot_start(&self, id: &MachineId, now: Instant) {
         if let Some(slot) = self
             .lock()
@@ -115,7 +118,8 @@ impl StartQueue {
         }
     }
 
-    /// For a VM that is ready to start: the name of the one that it must wait for.
+    /// Called for a VM that is ready to start. Returns the name of the VM that it must wait for, or `None` if
+    /// it may start, and updates its state accordingly.
     pub(crate) fn blocker(&self, id: &MachineId, now: Instant) -> Option<String> {
         let mut slots = self.lock();
         let own = slots.get(id).filter(|own| !own.had_turn)?;
@@ -126,6 +130,8 @@ impl StartQueue {
         let earlier = slots
             .values()
             .filter(|other| other.position.is_before(&own.position));
+        // An earlier VM blocks while it is trying to start (for a limited time), while it waits itself, and
+        // during its start delay.
         let blocking = earlier.filter(|other| match other.state {
             State::Starting { since } => now < since.max(ready_since) + BLOCKED_LIMIT,
             State::Waiting { .. } => true,
@@ -159,7 +165,7 @@ pub(crate) mod tests {
 
     use super::*;
 
-    /// A VM from `PROJECT/NAME` and the members of its settings.
+    /// Builds an assignment from `PROJECT/NAME` and the JSON members of its settings.
     pub(crate) fn vm(path: &str, settings: &str) -> (MachineId, Assignment) {
         let (project, name) = path.split_once('/').unwrap();
         let spec = VmSpec {
@@ -177,7 +183,8 @@ pub(crate) mod tests {
         )
     }
 
-    /// When `db`, `app`, `plain` and `other` start, given the second from which each is able to.
+    /// Returns the second at which each of `db`, `app`, `plain` and `other` starts, given the second at which
+    /// it becomes ready.
     fn starts(able_from: [u64; 4]) -> [u64; 4] {
         let vms = [
             vm("a/db", r#""start_order":1,"start_delay_s":600"#),

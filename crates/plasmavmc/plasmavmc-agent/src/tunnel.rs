@@ -13,12 +13,12 @@ use tonic::Streaming;
 use crate::node::Node;
 use crate::transfer::export_to_file;
 
-/// Bytes in one chunk, and chunks that wait for the hub.
+/// Maximum size of a chunk that is sent to the hub.
 const PIECE: usize = 64 << 10;
-/// So long may the other side take nothing.
+/// How long to wait for the peer to accept a chunk or to close the stream.
 const SILENCE: Duration = Duration::from_secs(120);
 
-/// The way to the hub.
+/// Sends chunks to the hub. The second field is the console id.
 struct Out<'a>(mpsc::Sender<ConsoleChunk>, &'a str);
 
 impl Out<'_> {
@@ -34,6 +34,7 @@ impl Out<'_> {
             .map_err(|_| "the client is not reading".to_owned())
     }
 
+    /// Sends everything that `from` yields.
     async fn pour(&self, mut from: impl AsyncRead + Unpin) -> Result<(), String> {
         loop {
             let mut piece = Vec::with_capacity(PIECE);
@@ -45,7 +46,7 @@ impl Out<'_> {
     }
 }
 
-/// Serves one until either side ends.
+/// Serves a tunnel until either side closes it.
 pub(crate) async fn serve(
     node: &Node,
     out: mpsc::Sender<ConsoleChunk>,
@@ -62,8 +63,8 @@ pub(crate) async fn serve(
         out.send(Vec::new(), why).await?;
     }
     drop(out);
-    // Hanging up first would take along what is still on its way.
-    let _late = timeout(SILENCE, drain(&mut inbound, tokio::io::sink())).await;
+    // Wait for the hub to close the stream, because closing it first would discard the data still in flight.
+    let _ = timeout(SILENCE, drain(&mut inbound, tokio::io::sink())).await;
     Ok(())
 }
 
@@ -88,6 +89,7 @@ async fn screen(
     }
 }
 
+/// Exports a disk to a file, and sends the file's length as a big-endian `u64`, followed by its contents.
 async fn back_up(
     node: &Node,
     open: &OpenConsole,

@@ -10,10 +10,11 @@
 //!  assignment with `delete`: from any state, by force --> GONE, the task ends
 //! ```
 //!
-//! `power` has pause and reset, `hotplug` volumes, `update` other live changes, `migration` and `transfer` migration.
+//! Submodules implement the details: `power` pauses and resets, `hotplug` attaches volumes, `update` applies
+//! other live changes, and `migration` and `transfer` migrate the VM.
 //!
-//! Level-triggered: each step compares the desired with the actual state and does the next thing. The process may die at
-//! any point; [`Hypervisor::adopt`] recovers the actual state.
+//! The task is level-triggered: each step compares the desired state with the actual state and takes the next
+//! action. The agent may crash at any point; [`Hypervisor::adopt`] recovers the actual state.
 
 mod cdrom;
 #[cfg(test)]
@@ -73,7 +74,6 @@ pub(crate) use snapshots::CloneRequest;
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Shutdown timeout if the assignment sets none.
 const DEFAULT_GRACE: Duration = Duration::from_secs(30);
-/// Maximum shutdown timeout.
 const MAX_GRACE: Duration = Duration::from_secs(3600);
 const MAX_BACK_OFF: Duration = Duration::from_secs(60);
 
@@ -98,6 +98,7 @@ enum Next {
 #[derive(Debug)]
 struct Stopping {
     deadline: Instant,
+    /// When to press the power button next.
     press_at: Instant,
 }
 
@@ -109,6 +110,7 @@ pub(crate) struct VmTask {
     desired: watch::Receiver<Assignment>,
     commands: mpsc::Receiver<Command>,
     console: Console,
+    /// The epoch and power generation in which the guest stopped by itself, and must stay off.
     guest_off: Option<(u64, u64)>,
     /// Why the last guest crashed, if it did.
     crashed: Option<&'static str>,
@@ -116,22 +118,27 @@ pub(crate) struct VmTask {
     hotplug: Hotplug,
     snapshots: snapshots::Snapshots,
     lending: disk_loan::Lending,
-    /// Reports on the disk move that was last tried.
+    /// Reports the progress of the most recently attempted disk move.
     disk_move: Option<crate::storage::Reporter>,
-    /// The task that replicates it has been started.
+    /// Whether the VM's replication task has been started.
     is_replicating: bool,
     presence: presence::Presence,
-    /// The epoch and generation whose restores from the trash are done.
+    /// The epoch and generation for which disks have been restored from the trash.
     restored: (u64, u64),
-    /// While this is set, the assignment's generation is not acknowledged, so that operations wait for the CD.
+    /// A pending change of CD-ROM media. While it is set, the assignment's generation is not acknowledged, so
+    /// that operations wait for the change.
     cdrom_delay: Option<cdrom::Delay>,
     live_changes: update::LiveChanges,
     guest_link: guest::GuestLink,
     machine: Option<Box<dyn Machine>>,
+    /// Whether the hypervisor has been checked for a guest that an earlier task left running.
     adopted: bool,
     stopping: Option<Stopping>,
-    /// The agent pressed the power button since the guest started, so a power-off is expected.
+    /// Whether the agent has pressed the power button since the guest started, in which case a power-off is
+    /// expected.
     pressed: bool,
+    /// Set while the node is shutting down: the guest's grace period, and the requesters who wait for it to
+    /// stop.
     hold: Option<(Duration, Vec<oneshot::Sender<StopOutcome>>)>,
     /// The epoch and error of the last failed migration.
     failed_migration: Option<(u64, String)>,
@@ -184,7 +191,7 @@ impl VmTask {
         }
     }
 
-    /// Runs until the VM is removed or the agent stops. The guest keeps running without it.
+    /// Runs until the VM is removed or the agent stops. If the agent stops, the guest keeps running.
     pub(crate) async fn run(mut self) {
         let tasks = self.node.tasks.clone();
         loop {
@@ -256,7 +263,7 @@ impl VmTask {
             return Ok(next);
         }
         if wanted.power() == Power::OffForced && self.ceph_outage(wanted).is_some() {
-            // QEMU's monitor may be blocked on a disk.
+            // Stop without querying the guest, because QEMU's monitor may be blocked on a disk.
             return self.stop(wanted).await;
         }
         self.reap_machine(wanted).await?;
@@ -269,7 +276,7 @@ impl VmTask {
         }
         if self.machine.is_none() {
             self.cdrom_delay = None;
-            // Before the start, so that a guest that has just booted is not reset.
+            // Acknowledge pending resets before starting, so that a guest that has just booted is not reset.
             self.save_progress(self.progress.without_guest(wanted))?;
             if wanted.power() != Power::On || self.hold.is_some() {
                 self.hotplug.clear(wanted);
@@ -470,7 +477,8 @@ impl VmTask {
         match power::cpu_action(wanted.paused, state, self.progress.paused_by_agent) {
             CpuAction::Report(GuestStatus::Ended) => return Ok(Next::Again),
             CpuAction::Report(GuestStatus::Here { paused, reason }) => {
-                // Otherwise nothing would tell that a paused guest has lost its memory.
+                // Keep the crash reason while the guest is paused. Otherwise nothing would show that it was
+                // restarted and lost its memory.
                 self.crashed = self.crashed.filter(|_| paused);
                 let restarted = self.crashed.map(|why| format!("{why}; the guest was restarted"));
                 let reason = self.ceph_outage(wanted).or(restarted).unwrap_or(reason);
@@ -727,7 +735,7 @@ impl VmTask {
             Box::pin(self.end_background_loan()).await;
         }
         match command {
-            // Their requesters try again.
+            // Dropping the reply channel makes the requester retry.
             Command::Clone { .. } | Command::Copy { .. } if self.progress.held_move.is_some() => {}
             Command::Lease(command) if self.progress.held_move.is_some() => command.defer(),
             Command::Hold { grace, done } => match &mut self.hold {
@@ -790,6 +798,7 @@ impl VmTask {
         }
     }
 
+    /// Reports a failed step, and returns the time of the next attempt, with exponential back-off.
     fn record_failure(&mut self, wanted: &Assignment, error: &VmError) -> Instant {
         let reason = match error {
             VmError::Hypervisor(error) if error.is_disk_full() => {
@@ -875,7 +884,8 @@ fn read_meter(node: &Node, port: &MachineId, info: &MachineInfo) -> Option<(Mete
     Some((meter, Instant::now()))
 }
 
-/// Builds the hypervisor's specification from the root disk, the boot volume behind it (if any) and the other volumes.
+/// Builds the hypervisor's specification from the root disk, the boot volume that backs it (if any) and the
+/// other volumes.
 fn machine_spec(
     (id, wanted, spec): (&MachineId, &Assignment, &VmSpec),
     (disk, boot_volume, volumes): (DiskSpec, Option<VolumeDisk>, Vec<VolumeDisk>),

@@ -1,4 +1,5 @@
-//! Downloads from a backup. The server sends raw bytes, and never parses a guest's file system.
+//! Downloads of disks and databases from a backup. The server sends raw bytes, and never parses a guest's
+//! file system.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -16,15 +17,18 @@ use crate::metadata::{DATABASE_PREFIX, ROOT_FILE, VOLUME_PREFIX};
 use crate::repositories::{api_error, in_request};
 use crate::{Backups, database};
 
-/// Per project and server. Each holds a few chunks in memory.
+/// Maximum number of concurrent downloads per project on one server. Each download holds a few chunks in
+/// memory.
 const MAX_DOWNLOADS: usize = 8;
 
+/// Limits the concurrent downloads of each project to [`MAX_DOWNLOADS`].
 #[derive(Debug, Default)]
 pub(crate) struct Downloads(Mutex<BTreeMap<ProjectId, Arc<Semaphore>>>);
 
 impl Downloads {
     fn admit(&self, project: ProjectId) -> Result<OwnedSemaphorePermit, ApiError> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        // Drop the semaphores of projects that have no download in progress.
         all.retain(|_, slots| slots.available_permits() < MAX_DOWNLOADS);
         let slots = all
             .entry(project)
@@ -39,7 +43,8 @@ impl Downloads {
     }
 }
 
-/// Returns the length and the body, which breaks off at a damaged chunk.
+/// Streams a byte range of one disk or database in a backup. Returns the length of the range and the response
+/// body. The body ends with an error if it reaches a damaged chunk.
 #[hearth_service::boxed]
 pub async fn download(
     app: &Backups,
@@ -87,7 +92,8 @@ pub async fn download(
     let chunks = in_request(&found.target.value.name, opening)
         .await?
         .inspect(move |chunk| {
-            let _held = &slot;
+            // The stream owns the permit, so the download counts against the limit until the body is dropped.
+            let _permit = &slot;
             if let Err(error) = chunk {
                 tracing::warn!(%error, "a download from a backup failed");
             }

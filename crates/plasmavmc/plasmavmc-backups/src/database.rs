@@ -26,7 +26,7 @@ use crate::metadata::{DATABASE_PREFIX, Metadata};
 use crate::repositories::api_error;
 use crate::{Backups, cluster, jobs, precondition, targets};
 
-/// A project's databases.
+/// The databases of one project, and the FlareDB connection with which to read them.
 pub(crate) struct Databases {
     layout: Layout,
     identity: Identity,
@@ -43,6 +43,7 @@ fn unavailable(error: &flaredb_client::Error) -> ApiError {
 }
 
 impl Databases {
+    /// Connects to FlareDB and lists the project's databases, except those that are being deleted.
     #[hearth_service::boxed]
     pub(crate) async fn of(app: &Backups, project: ProjectId) -> Result<Self, ApiError> {
         let layout = cluster::node::layout(app)?;
@@ -82,7 +83,8 @@ impl Databases {
     }
 }
 
-/// Whoever backs up a database, or downloads its backup, must be allowed to read its keys.
+/// Checks that the caller may read the database's keys, which is required to back it up or to download its
+/// backup.
 pub(crate) fn authorize(
     ctx: &OpContext,
     project: ProjectId,
@@ -104,7 +106,8 @@ pub(crate) fn authorize(
     Ok(())
 }
 
-/// The name that operations show. Not every database's name is a resource name.
+/// Returns the name under which operations list a database backup. Falls back to the project's name, because
+/// a database name need not be a valid resource name.
 pub(crate) fn subject(database: &str, project: &Name) -> Name {
     database.parse().unwrap_or_else(|_| project.clone())
 }
@@ -113,6 +116,7 @@ pub(crate) fn new_job(scope: &Scope<'_>, target: &TargetRecord, task: BackupTask
     jobs::new_job(scope, target, None, None, Task::Backup(task))
 }
 
+/// Queues a backup of the database `name`. Returns `None` if the transaction lost a race and must be retried.
 #[hearth_service::boxed]
 pub(crate) async fn request(
     app: &Backups,
@@ -151,6 +155,8 @@ pub(crate) async fn request(
         .then_some(answer))
 }
 
+/// Dumps a database and adds the dump to the backup. The name and the keyspace must both match: a database
+/// that was recreated under the same name is not the one that the request was authorized for.
 #[hearth_service::boxed]
 pub(crate) async fn write(
     job: &Job,
@@ -210,12 +216,13 @@ pub(crate) async fn dump(
     }
 }
 
-/// A file in a directory, whose file system it must not fill.
+/// Writes to a file, and fails once the file system of the given directory is down to its free-space reserve.
 struct WithinReserve<'a>(&'a File, &'a Path);
 
 impl Write for WithinReserve<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        // A cluster with a nearly full disk still gets the backups of its small databases.
+        // The first write is not checked, so that small databases are still backed up when the disk is nearly
+        // full.
         if self.0.metadata()?.len() > 0 {
             hearth_disk::check_room(self.1)?;
         }

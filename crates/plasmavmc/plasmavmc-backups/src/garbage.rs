@@ -1,4 +1,8 @@
-//! Garbage collection of the namespaces that were marked after a deletion or an interrupted backup.
+//! Garbage collection in backup repositories.
+//!
+//! Deleting or interrupting a backup leaves unreferenced chunks, and marks the backup's namespace with a key
+//! in Chainfire. The leader collects the marked namespaces and then clears their marks, so a collection that
+//! is interrupted by a crash is repeated.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,7 +23,7 @@ use plasmavmc_store::{Store, Stored, encode, unchanged, while_doing};
 use crate::repositories::api_error;
 use crate::{Backups, describe, targets};
 
-/// The longest pause after a namespace was locked or the target was unreachable.
+/// Maximum delay before a retry, after a namespace was locked or the target was unreachable.
 const RETRY: Duration = Duration::from_secs(10);
 
 /// Marked namespaces, with the revisions of their marks.
@@ -33,7 +37,10 @@ pub fn task(app: &Backups) -> BackgroundTask {
     .max_backoff(RETRY)
 }
 
-/// A collection reads the whole namespace and locks out backups, so it waits for them and for the end of a schedule's run.
+/// Collects garbage on all targets concurrently.
+///
+/// A collection reads the whole namespace and locks out backups. It is therefore postponed while the
+/// namespace has a backup job or a schedule run in progress.
 async fn collect_all(app: &Backups) -> PassResult {
     let store = app.store();
     let mut collections = Vec::new();
@@ -60,7 +67,7 @@ async fn collect_all(app: &Backups) -> PassResult {
         .map(|()| Next::Idle)
 }
 
-/// The marks of each target.
+/// Reads the garbage marks, grouped by target.
 async fn marked(store: &Store) -> Result<BTreeMap<Name, Marks>, ApiError> {
     let listing = store
         .client()
@@ -82,7 +89,10 @@ async fn marked(store: &Store) -> Result<BTreeMap<Name, Marks>, ApiError> {
     Ok(marks)
 }
 
-/// Collects the marked namespaces of a target. A mark stays if it was renewed meanwhile, or if a retry may succeed.
+/// Collects the marked namespaces of one target, and records the result.
+///
+/// A mark is kept if a retry may succeed. It is also kept if it was written again during the collection,
+/// because the namespace may then hold new garbage.
 async fn collect(app: &Backups, name: &Name, marks: Marks) -> Result<(), ApiError> {
     let store = app.store();
     let mut result = CollectionRecord {

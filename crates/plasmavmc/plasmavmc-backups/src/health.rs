@@ -1,4 +1,4 @@
-//! Whether each target's repository is still there, for the monitor.
+//! Checks for the cluster monitor that each target's repository is reachable and has not disappeared.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -16,15 +16,16 @@ use tokio::sync::watch;
 use crate::Backups;
 use crate::repositories::{api_error, location};
 
-/// The monitor waits 8 seconds for the whole report.
+/// How long a report waits for the check of a target. The monitor waits 8 seconds for the whole report.
 const LIMIT: Duration = Duration::from_secs(4);
 
-/// The checks in progress. Reports share them, so that a hung file system holds only one thread.
+/// The checks in progress, by target. Reports share them, so that a hung file system blocks only one thread.
 pub(super) type Checks = Mutex<BTreeMap<Name, watch::Receiver<Value>>>;
 
+/// Returns the health of each target, as JSON for the monitor.
 #[hearth_service::boxed]
 pub async fn targets(app: &Backups) -> Result<Vec<Value>, ApiError> {
-    // A drill need not reach the original's other targets.
+    // A restore drill need not be able to reach the original cluster's other targets.
     if app.repositories.is_drill() {
         return Ok(Vec::new());
     }
@@ -40,6 +41,8 @@ async fn result(mut check: watch::Receiver<Value>) -> Value {
     check.borrow().clone()
 }
 
+/// Starts a check of `target`, or joins the one in progress. Until the check ends, the channel reports the
+/// target as unreachable.
 fn start_check(app: &Backups, target: TargetRecord) -> watch::Receiver<Value> {
     let mut checks = app
         .repositories

@@ -1,4 +1,4 @@
-//! Decides whether a new target may create a repository at the location that it asks for.
+//! Validates the location of a new backup target, and decides whether a repository may be created there.
 
 use chainfire_client::Op;
 use hearth_service::error::ApiError;
@@ -23,6 +23,7 @@ pub(super) fn text(at: &TargetLocation) -> String {
     }
 }
 
+/// Returns the Chainfire key that records the name of the deleted target that last used a location.
 fn former_key(at: &TargetLocation) -> String {
     format!(
         "{ALL}former/{}",
@@ -30,12 +31,13 @@ fn former_key(at: &TargetLocation) -> String {
     )
 }
 
-/// The write that remembers where a deleted target had its repository.
+/// Returns the write that records where a deleted target had its repository.
 pub(super) fn remember(target: &TargetRecord) -> Op {
     Op::put(former_key(&target.location), target.name.as_str())
 }
 
-/// Equal for all spellings of a location. A directory on a hung file system counts as it is written.
+/// Returns a string that is equal for all spellings of a location. If resolving a directory times out, as on
+/// a hung file system, its path is used as written.
 async fn canonical(at: &TargetLocation) -> String {
     const LIMIT: std::time::Duration = std::time::Duration::from_secs(3);
     if let TargetLocation::Directory(path) = at.clone()
@@ -51,7 +53,10 @@ pub(super) fn volatile(at: &TargetLocation, why: Volatility) -> ApiError {
         .hint("use a permanent directory, such as /var/backups/hearth")
 }
 
-/// The location to use, and warnings about it.
+/// Returns the location that a new target should use, and warnings for the user.
+///
+/// A temporary directory is refused unless it already holds a repository or is below `/var/tmp`. An empty
+/// location is refused if another target uses it, because that target's file system is probably not mounted.
 pub(super) async fn admit(
     app: &Backups,
     requested: &TargetLocation,
@@ -65,7 +70,8 @@ pub(super) async fn admit(
     let rescued = rescue::directory(repositories);
     if let Some(why) = repositories.volatility(&at).await? {
         let path = canonical(&at).await;
-        // Other machines keep /var/tmp, so scripts rely on it.
+        // `/var/tmp` is persistent on other machines and scripts rely on that, so such a path is redirected
+        // instead of refused.
         match path.strip_prefix("/var/tmp/") {
             _ if exists => {}
             Some(rest) => at = TargetLocation::Directory(rescued.join("var-tmp").join(rest)),

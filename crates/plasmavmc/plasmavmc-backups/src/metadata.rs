@@ -1,4 +1,5 @@
-//! What a backup says about itself and its VM. It is stored in the repository, and must open in every later build.
+//! The metadata of a VM or database backup. It is stored in the repository, and every later release must be
+//! able to read it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +25,7 @@ use crate::repositories::api_error;
 pub(super) const VERSION: u32 = 1;
 const FORMAT: Format = Format::new("the VM backup", VERSION);
 
-/// The names of a backup's files.
+/// The name of the root disk's file in a backup. The other files are named with the prefixes below.
 pub(super) const ROOT_FILE: &str = "root";
 pub(super) const VOLUME_PREFIX: &str = "volume/";
 pub(super) const STATE_PREFIX: &str = "state/";
@@ -39,29 +40,31 @@ pub(super) struct Metadata {
     pub(super) created_at_ms: i64,
     pub(super) schedule: Option<Name>,
     pub(super) description: String,
+    /// `stopped`, `filesystem` or `crash` for a VM; `transaction` for a database.
     pub(super) consistency: String,
     /// The name under which the VM's node tracks the changes since this backup.
     pub(super) checkpoint: String,
     pub(super) incremental: bool,
     pub(super) read_bytes: u64,
-    /// A [`VmConfig`]. It is parsed only for a restore, so that a build can list backups whose settings it does not know.
+    /// A [`VmConfig`]. It is parsed only for a restore, so that a release can list backups whose settings it
+    /// does not understand.
     pub(super) config: Value,
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(super) vm_description: String,
-    /// Absent in the backups of older builds.
+    /// Absent in backups from older releases.
     pub(super) identity: Option<Identity>,
     /// The machine type that the VM was pinned to.
     pub(super) machine_type: Option<String>,
-    /// In the order in which they were attached.
+    /// The VM's volumes, in the order in which they were attached.
     pub(super) volumes: Vec<SavedVolume>,
-    /// The rules that the VM's security groups had.
+    /// The rules of the VM's security groups at the time of the backup.
     pub(super) security_rules: BTreeMap<Name, BTreeSet<SecurityRule>>,
-    /// What the VM had and the backup does not hold.
+    /// Descriptions of the ISO images and excluded volumes, which the VM had but the backup does not contain.
     pub(super) omitted: Vec<String>,
     pub(super) verification: Option<Verification>,
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) excluded_volumes: BTreeSet<Name>,
-    /// It is a backup of this database, and the fields about a VM are blank.
+    /// Set for a database backup, in which case the VM fields are blank.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) database: Option<SavedDatabase>,
 }
@@ -70,28 +73,30 @@ pub(super) struct Metadata {
 pub(super) struct SavedVolume {
     pub(super) name: Name,
     pub(super) class: String,
-    /// The VM booted from it; its data is in [`ROOT_FILE`].
+    /// Whether the VM booted from this volume. If so, its data is in [`ROOT_FILE`].
     pub(super) boot: bool,
     /// The named storage pool of a local volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) pool: Option<String>,
-    /// It is deleted with its VM.
+    /// Whether the volume is deleted with its VM.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) own: bool,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) protected: bool,
 }
 
+/// The result of the last verification of a backup.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Verification {
     pub(super) intact: bool,
+    /// The result of the boot test, if one was run.
     pub(super) booted: Option<bool>,
     pub(super) detail: String,
     pub(super) at_ms: i64,
 }
 
 impl Metadata {
-    /// The metadata of a backup that begins now, without a VM.
+    /// Creates the metadata of a backup that starts now, with the VM fields blank.
     pub(super) fn new(project: &Name, subject: &Name, task: &BackupTask) -> Self {
         Self {
             version: VERSION,
@@ -167,7 +172,7 @@ impl Metadata {
         })
     }
 
-    /// Records how the disks were read.
+    /// Records whether the export was incremental, and how consistent its disks are.
     pub(super) fn describe(&mut self, export: &Export) {
         self.incremental = export.items.iter().any(|item| item.incremental);
         self.consistency = match (export.running, export.frozen) {
@@ -202,8 +207,8 @@ impl Metadata {
 }
 
 impl Verification {
-    /// Stores this in the backup, keeping the fields that this build does not know. Does nothing in a read-only repository,
-    /// and for one VM of a cluster backup.
+    /// Stores this result in the backup's metadata, preserving fields that this release does not know. Does
+    /// nothing if the repository is read-only, or if `backup` is a single VM within a cluster backup.
     pub(super) async fn record(&self, repository: &Repository, backup: &Manifest) -> Result<(), ApiError> {
         if repository.check_writable().is_err() || backup.namespace.starts_with(NAMESPACE_PREFIX) {
             return Ok(());

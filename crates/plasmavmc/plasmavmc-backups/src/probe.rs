@@ -1,7 +1,8 @@
 //! Checks that a directory is the same one on every control-plane machine.
 //!
-//! The asking server writes a file with a random name and announces it at `PROBES/NAME`. Every server answers at
-//! `PROBES/NAME/ADDRESS` whether it sees the file. A copy of the repository does not pass, because it lacks that file.
+//! The probing server writes a file with a random name and announces it at `PROBES/NAME`. Every server
+//! reports at `PROBES/NAME/ADDRESS` whether it can open the file. A copy of the repository fails the check,
+//! because it lacks that file.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -18,12 +19,12 @@ use uuid::Uuid;
 
 use crate::precondition;
 
-/// Removes the keys of a probe whose server died.
+/// Lifetime of the lease on a probe's keys, which removes them if the probing server dies.
 const LEASE_S: i64 = 30;
 const ANSWER_LIMIT: Duration = Duration::from_secs(8);
 const POLL: Duration = Duration::from_millis(50);
 
-/// Fails if a server does not see the directory. Returns the servers that did not answer.
+/// Fails if a server sees a different directory at this path. Returns the servers that did not respond.
 pub(super) async fn check_shared(store: &Store, directory: &Path) -> Result<Vec<SocketAddr>, ApiError> {
     let servers = store.servers().await?;
     if servers.len() < 2 {
@@ -34,7 +35,7 @@ pub(super) async fn check_shared(store: &Store, directory: &Path) -> Result<Vec<
     let written = tokio::fs::write(&file, "").await;
     written.map_err(|error| precondition(format!("cannot write to `{}`: {error}", directory.display())))?;
     let answers = ask(store, &format!("{PROBES}{name}"), &file, &servers).await;
-    // An empty file that stays behind does no harm.
+    // Failure is harmless: it only leaves an empty file behind.
     let _ = tokio::fs::remove_file(&file).await;
     let answers = answers?;
     if let Some((server, error)) = answers.iter().find(|(_, error)| !error.is_empty()) {
@@ -52,7 +53,8 @@ pub(super) async fn check_shared(store: &Store, directory: &Path) -> Result<Vec<
         .collect())
 }
 
-/// The answer of each server: empty, or an error.
+/// Announces `file` at `key`, and waits until all `servers` have responded or the timeout passes. Each
+/// response is an error message, or empty if the server could open the file.
 async fn ask(
     store: &Store,
     key: &str,
@@ -83,14 +85,14 @@ async fn ask(
         });
         let answers: BTreeMap<_, _> = answers.collect();
         if servers.iter().all(|server| answers.contains_key(server)) || Instant::now() >= deadline {
-            // Otherwise the lease expires.
+            // If revoking fails, the lease expires by itself.
             let _ = lease.revoke().await;
             return Ok(answers);
         }
     }
 }
 
-/// Answers the probes of all servers.
+/// Returns the task that responds to probes on behalf of the server at `address`.
 pub fn task(store: &Store, address: SocketAddr) -> BackgroundTask {
     BackgroundTask::new(
         "directory probes",
@@ -107,6 +109,7 @@ async fn answer(store: &Store, address: SocketAddr) -> PassResult {
         .await
         .map_err(while_doing("listing probes"))?;
     for kv in listing.kvs {
+        // Announcements end in a UUID; responses end in an address.
         if keys::last::<Uuid>(&kv.key).is_some() {
             let seen = tokio::fs::File::open(&*String::from_utf8_lossy(&kv.value)).await;
             let error = seen.err().map(|error| error.to_string()).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! PlasmaVMC's part in the life cycle of projects.
+//! PlasmaVMC's hooks for the project life cycle: quota usage, renaming, and purging a deleted project.
 
 use std::collections::BTreeSet;
 
@@ -54,7 +54,8 @@ impl ProjectResources for Backups {
                 "an operation of the project, or on one of its backups, is still running",
             ));
         }
-        // A drill's repositories belong to the original cluster.
+        // The repositories of a restore drill belong to the original cluster, so nothing is deleted from
+        // them.
         let targets = if self.repositories.is_drill() {
             Vec::new()
         } else {
@@ -62,7 +63,8 @@ impl ProjectResources for Backups {
         };
         for target in targets {
             let repository = match self.repositories.open(&target.value).await {
-                // Any backups there stay visible to the cluster's administrators.
+                // An unreachable target that is not offered to the project does not block the purge. Any
+                // backups there remain visible to cluster administrators.
                 Err(_) if !target.value.is_offered_to(project) => continue,
                 opened => opened?,
             };

@@ -1,4 +1,5 @@
-//! The quota of backups. It applies to each target separately, so that an unreachable one does not stop backups to the others.
+//! Backup quotas. They apply to each target separately, so that an unreachable target does not block backups
+//! to the others.
 
 use std::time::Duration;
 
@@ -13,7 +14,8 @@ use tokio::time::timeout;
 use crate::Backups;
 use crate::repositories::api_error;
 
-/// Measuring the size lists every chunk, which is not worth it for a limit as high as the built-in one.
+/// Limits at or above this value are not enforced. Measuring the size lists every chunk, which is too
+/// expensive for a limit as high as the built-in default.
 const UNMEASURED_BYTES: u64 = 1 << 50;
 const PRECHECK_LIMIT: Duration = Duration::from_secs(1);
 const MEASURE_LIMIT: Duration = Duration::from_secs(4);
@@ -38,7 +40,8 @@ async fn try_measure(
         .ok()
 }
 
-/// Checks a backup before it starts. Its size is unknown until it ends, so the running ones can exceed the quota.
+/// Checks the quota before a backup starts. The size of a backup is unknown until it ends, so running backups
+/// can exceed the quota.
 pub(crate) async fn admit(
     store: &Store,
     repository: &Repository,
@@ -53,7 +56,8 @@ pub(crate) async fn admit(
     Ok(())
 }
 
-/// Refuses a request for one backup too many, if the target responds at once. Otherwise the job does.
+/// Rejects a request that would exceed the quota on the number of backups. If the target does not respond
+/// quickly, the check is left to the job.
 pub(crate) async fn precheck(
     app: &Backups,
     target: &TargetRecord,
@@ -74,7 +78,8 @@ pub(crate) async fn precheck(
     }
 }
 
-/// The usage on the fullest of the project's targets; `None` if one does not respond in time.
+/// Returns the project's highest usage on any of its targets, or `None` if a target cannot be measured in
+/// time.
 pub(crate) async fn usage(
     app: &Backups,
     project: ProjectId,

@@ -24,12 +24,14 @@ const DRILL: &str =
 /// How long a request waits for a repository; clients give up after 30 seconds.
 const REQUEST_LIMIT: Duration = Duration::from_secs(25);
 
+/// The secrets of a target. They are stored sealed in its record.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Secrets {
     pub(super) passphrase: BackupSecret,
     pub(super) s3: Option<BackupS3Credentials>,
 }
 
+/// A server's access to backup repositories.
 #[derive(Debug)]
 pub struct Repositories {
     seal_key_file: Option<PathBuf>,
@@ -38,7 +40,8 @@ pub struct Repositories {
     pub(super) checks: crate::health::Checks,
     pub(super) downloads: crate::contents::Downloads,
     address: OnceLock<SocketAddr>,
-    /// Opening stretches the passphrase. An entry is valid as long as the target's location and secrets are unchanged.
+    /// Cache of open repositories, because opening one runs the key derivation. An entry is replaced when its
+    /// target's repository id, location or secrets change.
     opened: Mutex<BTreeMap<Name, (TargetRecord, Repository)>>,
 }
 
@@ -59,7 +62,8 @@ impl Repositories {
         self.incarnation.as_ref().is_some_and(Incarnation::is_drill)
     }
 
-    /// Refuses early what a drill's read-only repositories would refuse later.
+    /// Fails if this cluster is a restore drill. A drill opens repositories read-only, so a write would fail
+    /// later anyway.
     pub(super) fn check_no_drill(&self) -> Result<(), ApiError> {
         if self.is_drill() {
             Err(precondition(DRILL))
@@ -68,7 +72,8 @@ impl Repositories {
         }
     }
 
-    /// Why a location would lose backups. The machine's `/var/tmp` keeps them, because they are exempt from its cleaning.
+    /// Returns the reason why backups at a location would be lost, if any. The host's `/var/tmp` is accepted,
+    /// because repositories there are exempted from its cleanup.
     pub(super) async fn volatility(&self, at: &TargetLocation) -> Result<Option<Volatility>, ApiError> {
         let (TargetLocation::Directory(directory), data_dir) = (at.clone(), self.data_dir.clone()) else {
             return Ok(None);
@@ -98,7 +103,8 @@ impl Repositories {
         Err(precondition(format!("cannot use the seal key `{}`: {why}", path.display())).hint(hint))
     }
 
-    /// Names this server in repository locks, across restarts. Servers of different clusters can have the same address.
+    /// Returns the name of this server in repository locks, which is stable across restarts. It includes a
+    /// hash that identifies the cluster, because servers of different clusters can have the same address.
     async fn holder(&self) -> Result<String, ApiError> {
         let cluster =
             Sha256::new_with_prefix("backup lock holder").chain_update(self.seal_key().await?.first());
@@ -115,7 +121,8 @@ impl Repositories {
         ))
     }
 
-    /// The namespace of this cluster's own backups. The first seal key outlives restores and rotations, and differs between clusters.
+    /// Returns the namespace of this cluster's cluster backups. It is derived from the first seal key, which
+    /// survives restores and key rotations and differs between clusters.
     pub(super) async fn cluster_namespace(&self) -> Result<String, ApiError> {
         let cluster = Sha256::new_with_prefix("cluster backups").chain_update(self.seal_key().await?.first());
         Ok(format!(
@@ -160,7 +167,9 @@ impl Repositories {
         Ok(repository)
     }
 
-    /// Opens a target's repository with the given secrets.
+    /// Opens a target's repository with the given secrets, bypassing the cache. The repository is read-only
+    /// in a restore drill, and if its directory is temporary. Fails if the location now holds a different
+    /// repository.
     pub(super) async fn open_with(
         &self,
         target: &TargetRecord,
@@ -188,7 +197,7 @@ impl Repositories {
         Ok(repository)
     }
 
-    /// Applies a target's bandwidth limits, also to its running jobs.
+    /// Applies a target's bandwidth limits to its cached repository, and thereby to running jobs.
     pub(super) fn apply_limits(&self, target: &TargetRecord) {
         if let Some((_, repository)) = self
             .opened
@@ -200,6 +209,7 @@ impl Repositories {
         }
     }
 
+    /// Returns the target's repository from the cache, opening it if necessary.
     pub(super) async fn open(&self, target: &TargetRecord) -> Result<Repository, ApiError> {
         let opened = || self.opened.lock().unwrap_or_else(PoisonError::into_inner);
         let cached = opened().get(&target.name).cloned();
@@ -211,7 +221,8 @@ impl Repositories {
             Some((_, repository)) => repository,
             None => {
                 let repository = self.open_with(target, &self.unseal(target).await?).await?;
-                // Jobs that opened it at the same time must share one bandwidth limit.
+                // If another job opened the repository concurrently, use its instance, so that both jobs
+                // share one bandwidth limit.
                 let mut opened = opened();
                 opened.retain(|name, (known, _)| *name != target.name || is_current(known));
                 opened
@@ -226,7 +237,7 @@ impl Repositories {
     }
 }
 
-/// Runs file system calls, which hang with a network file system, off the async runtime.
+/// Runs file system calls on a blocking thread, because they can hang on a network file system.
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, ApiError> {
@@ -258,7 +269,8 @@ pub(super) fn location(at: &TargetLocation, secrets: &Secrets) -> Location {
     }
 }
 
-/// `Conflict` stands for a lock that will be released, and `Unavailable` for what may work on retry.
+/// Converts a repository error. Callers rely on two kinds: `Conflict` means that a lock is held and will be
+/// released, and `Unavailable` means that a retry may succeed.
 #[expect(clippy::needless_pass_by_value, reason = "for `map_err`")]
 pub(super) fn api_error(error: BackupError) -> ApiError {
     let kind = match &error {
@@ -272,7 +284,8 @@ pub(super) fn api_error(error: BackupError) -> ApiError {
     ApiError::new(kind, error.to_string())
 }
 
-/// Bounds the time that a request spends on a target, and reports its failure as the target's rather than the server's.
+/// Limits the time that an API request spends on a target. Failures are reported as a problem of the target,
+/// not as a server error.
 pub(super) async fn in_request<T>(
     target: &Name,
     work: impl Future<Output = Result<T, ApiError>>,

@@ -1,6 +1,7 @@
-//! Gets repositories out of directories that the system empties, into `rescued/` in the node's data directory.
+//! Moves repositories from temporary directories to `rescued/` in the node's data directory.
 //!
-//! Such a repository is open read-only, so it does not change while it is copied. The original is left where it is.
+//! A repository in a temporary directory is opened read-only, so it does not change while it is copied. The
+//! target's record is updated only after the copy is complete, and the original is left in place.
 //! `packaging/rescue-backups` moves a unit's private directories to `rescued/NAME/tmp` and `rescued/NAME/var/tmp`.
 
 use std::path::{Path, PathBuf};
@@ -18,7 +19,7 @@ use crate::repositories::{api_error, blocking};
 use crate::{Backups, Repositories, contended, precondition, size_text};
 
 const RETRY: Duration = Duration::from_secs(10);
-/// What a copy leaves free for Chainfire and the guests.
+/// Disk space that a copy must leave free for Chainfire and the guests.
 const RESERVE_BYTES: u64 = 1 << 30;
 
 pub(super) fn directory(repositories: &Repositories) -> PathBuf {
@@ -42,6 +43,8 @@ async fn rescue_all(app: &Backups) -> PassResult {
         .map(|()| Next::Idle)
 }
 
+/// Copies a target's repository to a permanent directory if necessary, and points the target at the
+/// repository's current path.
 async fn rescue(app: &Backups, stored: Stored<TargetRecord>) -> Result<(), ApiError> {
     let repositories = &app.repositories;
     let mut target = stored.value;
@@ -79,7 +82,8 @@ async fn rescue(app: &Backups, stored: Stored<TargetRecord>) -> Result<(), ApiEr
         .ok_or_else(contended)
 }
 
-/// Where the repository `id` is now.
+/// Returns the directory that now holds the repository `id`: the recorded path, or its counterpart in a tree
+/// below `rescued/`.
 async fn find(repositories: &Repositories, recorded: &Path, id: &str) -> Result<Option<PathBuf>, ApiError> {
     let recorded = recorded.to_owned();
     let rescued = directory(repositories);
@@ -98,7 +102,7 @@ fn candidates(recorded: &Path, rescued: &Path) -> Vec<PathBuf> {
     let trees = std::fs::read_dir(rescued).into_iter().flatten().flatten();
     let mut moved: Vec<PathBuf> = trees.map(|tree| tree.path().join(relative)).collect();
     moved.sort();
-    // A link in a temporary directory does not last either.
+    // A symbolic link in a temporary directory is temporary too, so use the path that it points to.
     let is_temporary = recorded.starts_with("/tmp") || recorded.starts_with("/var/tmp");
     let own = if is_temporary {
         resolved
@@ -108,6 +112,8 @@ fn candidates(recorded: &Path, rescued: &Path) -> Vec<PathBuf> {
     std::iter::once(own).chain(moved).collect()
 }
 
+/// Copies a repository to `rescued/` and returns its new path. Data from an earlier, interrupted copy counts
+/// towards the required space.
 async fn copy(
     repositories: &Repositories,
     source: PathBuf,

@@ -1,4 +1,7 @@
-//! Which scheduled backups to delete: those that the `--keep-*` options give up, except the last good backup of anything.
+//! Selects the scheduled backups to delete.
+//!
+//! A backup is deleted when the `--keep-*` options no longer retain it, unless it is the last good backup of
+//! some item, such as a volume that has since left its VM.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -11,8 +14,9 @@ use plasmavmc_store::{Store, StoreError};
 
 use crate::metadata::{Metadata, STATE_PREFIX, VOLUME_PREFIX};
 
-/// Exempts what is older than a restore of Chainfire from pruning, until the schedule's retention is set again. The restored
-/// schedule may have been deleted, disabled or given a longer retention after Chainfire's backup.
+/// Protects backups that predate a restore of Chainfire from pruning, until the schedule's retention is set
+/// again. After Chainfire was backed up, the schedule may have been deleted, disabled or given a longer
+/// retention, so its restored settings cannot be trusted.
 #[derive(Clone, Copy)]
 pub(super) struct RestoreHold {
     before_ms: Option<i64>,
@@ -33,23 +37,26 @@ impl RestoreHold {
         self.before_ms.is_some_and(|before_ms| created_at_ms < before_ms)
     }
 
+    /// Returns the time before which all backups are kept, in RFC 3339 format.
     pub(super) fn show(self) -> Option<String> {
         self.before_ms.map(rfc3339)
     }
 }
 
-/// What retention needs to know of a backup that is not corrupt.
+/// The properties of a non-corrupt backup that retention decides on.
 pub(super) struct Candidate<'a> {
     created_at_ms: i64,
-    /// What it is a good backup of.
+    /// The items of which this is a good backup: file names, or one of the markers below.
     holds: Vec<&'a str>,
-    /// What has one of these prefixes and is not in `holds` no longer existed.
+    /// Name prefixes for which this backup is complete. An item that has such a prefix and is missing from
+    /// the backup no longer existed, so its older backups need not be kept.
     covers: &'static [&'static str],
 }
 
 const CONTROL_PLANE: &[&str] = &["chainfire", "node/", "database/", "image/"];
 const EVERYTHING: &[&str] = &[""];
-/// These stand for a backup as a whole among the names of its files.
+/// This marker and the following ones describe a backup as a whole. They are treated like file names, so the
+/// last backup with each marker is kept.
 const COMPLETE: &str = "complete";
 const COMPLETE_WITH_DISKS: &str = "complete with disks";
 const BOOT_TESTED: &str = "boot-tested";
@@ -61,6 +68,8 @@ pub(super) fn file_names(backup: &Manifest) -> Vec<&str> {
 
 impl<'a> Candidate<'a> {
     pub(super) fn of_cluster(files: Vec<&'a str>, metadata: &ClusterMetadata) -> Self {
+        // An unverified or corrupt backup counts for nothing, and a partial one only for the files that it
+        // contains.
         let (holds, covers) = match (metadata.verification, metadata.omitted.is_empty(), metadata.disks) {
             (None | Some((_, false)), ..) => (Vec::new(), &[][..]),
             (_, false, _) => (files, &[][..]),
@@ -74,8 +83,10 @@ impl<'a> Candidate<'a> {
         }
     }
 
-    /// A volume that has left its VM may have no other backup, nor may lost UEFI or TPM state.
-    /// After a failed boot test, the same holds for a guest that boots.
+    /// Builds the candidates for the backups of one VM.
+    ///
+    /// Volumes and UEFI or TPM state are tracked individually, because the VM may have lost them since. If
+    /// any boot test has failed, the last backup that booted is tracked too.
     pub(super) fn of_vm(backups: &'a [(Manifest, Metadata)]) -> Vec<Self> {
         let booted = |metadata: &Metadata| metadata.verification.as_ref().and_then(|last| last.booted);
         let has_failed = backups
@@ -85,7 +96,7 @@ impl<'a> Candidate<'a> {
             let mut holds = file_names(backup);
             holds.retain(|name| name.starts_with(VOLUME_PREFIX) || name.starts_with(STATE_PREFIX));
             if has_failed && let Some(boots) = booted(metadata) {
-                // The last test is kept too, as the evidence.
+                // Also keep the last tested backup, as evidence of the result.
                 holds.push(BOOT_TESTED);
                 holds.extend(boots.then_some(BOOTS));
             }
@@ -99,7 +110,8 @@ impl<'a> Candidate<'a> {
     }
 }
 
-/// The indexes of the backups to delete. Those that a wrong clock has dated ahead stay, and displace none.
+/// Returns the indexes of the backups to delete. Backups that a wrong clock has dated in the future are kept,
+/// and do not count towards the retention.
 pub(super) fn expired(backups: &[Candidate<'_>], retention: Retention, now_ms: i64) -> Vec<usize> {
     let mut past: Vec<_> = backups
         .iter()
@@ -112,6 +124,7 @@ pub(super) fn expired(backups: &[Candidate<'_>], retention: Retention, now_ms: i
     let mut held = BTreeSet::<&str>::new();
     let mut covered = BTreeSet::<&str>::new();
     let mut expired = Vec::new();
+    // Go from newest to oldest, so that each backup is compared with the contents of all newer ones.
     for (position, (index, backup)) in past.into_iter().enumerate() {
         let is_last_copy =
             |name: &&str| !held.contains(*name) && !covered.iter().any(|prefix| name.starts_with(prefix));
@@ -128,7 +141,8 @@ pub(super) fn expired(backups: &[Candidate<'_>], retention: Retention, now_ms: i
 mod tests {
     use super::*;
 
-    /// Applies `--keep-last 1` to cluster backups, oldest first, each described by words and file names.
+    /// Applies `--keep-last 1` to cluster backups and returns the indexes of the deleted ones. The backups
+    /// are given oldest first, each as a list of keywords and file names.
     fn deleted(backups: &[&str]) -> Vec<usize> {
         let candidates = backups.iter().zip(0..).map(|(words, at_ms)| {
             let mut metadata = ClusterMetadata::default();

@@ -1,6 +1,7 @@
 //! Advances schedules: starts a run that is due, and queues the run's backups or snapshots one after the other.
 //!
-//! Each step is one transaction on the schedule's record, so a run continues wherever its server died.
+//! Each step is one transaction on the schedule's record, guarded by the leader's term and the record's
+//! revision. After a crash, the next leader therefore continues a run from its last committed step.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -25,16 +26,18 @@ use plasmavmc_vms::Scope;
 use crate::database::{self, Databases};
 use crate::{Backups, describe, jobs, snapshots, targets};
 
-/// A VM that a schedule names: itself even if it was renamed, or else the VM that now has its name, as after a restore.
+/// Finds a VM that a schedule selects by name. The id is tried first, which follows a rename. Otherwise the
+/// VM that now has the name is used, as after a restore.
 pub(super) fn named_vm<'a>(vms: &'a [VmRecord], id: VmId, name: &Name) -> Option<&'a VmRecord> {
     vms.iter()
         .find(|vm| vm.id == id)
         .or_else(|| vms.iter().find(|vm| vm.name == *name))
 }
 
-/// Schedules are due on full minutes.
+/// Interval between checks for due schedules, which have a resolution of one minute.
 pub(crate) const PERIOD: Duration = Duration::from_secs(60);
 
+/// How long after the start of a run an unreachable FlareDB is retried, before the run fails.
 const FLAREDB_GRACE_MS: i64 = 60_000;
 
 pub fn task(app: &Backups, term: &Term) -> BackgroundTask {
@@ -57,7 +60,8 @@ async fn advance_all(app: &Backups, leader: &Compare) -> PassResult {
         .iter()
         .any(|schedule| schedule.value.target.is_none() && schedule.value.is_running())
     {
-        // A node's report ends a snapshot's operation.
+        // A snapshot operation is ended by a node's report, which does not touch the schedule, so watch for
+        // changes to VMs too.
         result = Ok(Next::OnChange(
             keys::CHANGES,
             app.store().jobs(None).await?.revision,
@@ -78,10 +82,11 @@ async fn advance(app: &Backups, leader: &Compare, stored: &Stored<ScheduleRecord
         writes: Vec::new(),
     };
     let Some(project) = app.authorizer().project_by_id(schedule.project_id) else {
-        // It resumes when its project is restored.
+        // The project is deleted. The schedule resumes if the project is restored.
         return Ok(());
     };
     match schedule.run.clone().filter(|run| !run.finished) {
+        // A backup job updates the run itself when it ends.
         Some(run) if run.job.is_some() && schedule.target.is_some() => return Ok(()),
         Some(mut run) => {
             let scope = Scope { store, project };
@@ -115,7 +120,8 @@ async fn advance(app: &Backups, leader: &Compare, stored: &Stored<ScheduleRecord
     Ok(())
 }
 
-/// Returns the job for the run's next VM or database, or finishes the run.
+/// Returns the writes that queue a job for the run's next VM or database. Marks the run as finished if none
+/// is left.
 async fn queue_next(
     app: &Backups,
     scope: &Scope<'_>,
@@ -177,7 +183,8 @@ fn backup_task(schedule: &ScheduleRecord) -> BackupTask {
     }
 }
 
-/// Fails the run if its project can no longer use the target.
+/// Returns the schedule's target. If the project can no longer use it, marks the run as failed and returns
+/// `None`.
 async fn find_target(
     scope: &Scope<'_>,
     schedule: &ScheduleRecord,
@@ -245,7 +252,7 @@ async fn queue_database(
     Ok(WriteSet::default())
 }
 
-/// Whether the VM is still being restored for the first time, or exists only for a boot test.
+/// Whether `job` is creating the VM, by restoring a backup as a new VM or for a boot test.
 fn creates(job: &JobRecord, vm: VmId) -> bool {
     job.vm == Some(vm)
         && matches!(&job.task, Task::Restore(task) if !matches!(task.purpose, Purpose::InPlace { .. }))

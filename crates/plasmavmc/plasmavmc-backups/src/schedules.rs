@@ -1,5 +1,5 @@
-//! Backup schedules in the API. A schedule runs with the cluster's authority, so whoever writes one needs the permissions
-//! for what it will do.
+//! API handlers for backup schedules. A schedule runs with the cluster's authority, so a caller who writes
+//! one must have the permissions for everything that it will do.
 
 use std::collections::BTreeSet;
 
@@ -25,6 +25,7 @@ use crate::database::{self, Databases};
 use crate::retention::RestoreHold;
 use crate::{Backups, parse_name, precondition, scheduler, snapshots, targets};
 
+/// Maximum number of VMs, databases or excluded volumes that a schedule can name.
 const MAX_NAMES: usize = 500;
 const WRITE: &str = "vmc.backupschedule.set";
 
@@ -47,11 +48,13 @@ async fn find(scope: &Scope<'_>, name: &str) -> Result<Stored<ScheduleRecord>, A
         .ok_or_else(missing)
 }
 
-/// Whether a time was recorded by a clock that was far ahead. The schedule would otherwise wait for that date.
+/// Whether a recorded time is more than an hour ahead, which means that the clock was wrong. Without this
+/// check, a schedule would not run again until that time.
 pub(super) const fn is_from_the_future(recorded_ms: i64, now_ms: i64) -> bool {
     recorded_ms > now_ms + 3_600_000
 }
 
+/// Validates a cron expression and normalizes its whitespace.
 pub(super) fn cron(text: &str) -> Result<String, ApiError> {
     text.parse::<Cron>()
         .map_err(|error: CronError| invalid(error.to_string()))?;
@@ -93,7 +96,8 @@ async fn selection(
     }
 }
 
-/// The volumes must exist, except those that are already excluded.
+/// Validates the names of volumes to exclude. Each must exist and must not be a root disk, unless it is
+/// already excluded.
 async fn excluded_volumes(
     scope: &Scope<'_>,
     names: &[String],
@@ -127,6 +131,7 @@ async fn excluded_volumes(
     Ok(names)
 }
 
+/// Applies the requested `--keep-*` options to a retention policy. Omitted options keep their value.
 pub(super) fn retention(asked: BackupRetention, before: Retention) -> Result<Retention, ApiError> {
     let keep = |asked: Option<u32>, before| match asked {
         Some(count) if count > MAX_KEEP => Err(invalid(format!(
@@ -234,7 +239,8 @@ fn show_run(run: &ScheduleRun) -> BackupScheduleRun {
     shown
 }
 
-/// Writes a schedule if it is still at `revision` and its target exists.
+/// Authorizes, validates and writes a schedule. Returns `None` if the schedule is no longer at `revision` (0
+/// for a new one), if its target was deleted, or if the project of a new schedule is no longer open.
 async fn write(
     ctx: &OpContext,
     scope: &Scope<'_>,
@@ -278,7 +284,7 @@ pub async fn create(
     let name = parse_name(&request.name)?;
     let cron = cron(&request.schedule)?;
     once.run(|| async {
-        let _counting = scope.store.lock_counts(scope.project.id).await?;
+        let _quota_lock = scope.store.lock_counts(scope.project.id).await?;
         let others = scope.store.backup_schedules(Some(scope.project.id)).await?;
         if others.iter().any(|other| other.value.name == name) {
             return Err(ApiError::new(
@@ -380,7 +386,7 @@ pub async fn update(
         schedule.verify = update.verify.unwrap_or(schedule.verify);
         schedule.enabled = update.enabled.unwrap_or(schedule.enabled);
         if timing != (schedule.cron.clone(), schedule.enabled) {
-            // Earlier times of the new timing are not missed runs.
+            // Start counting from now, so that earlier times of the new timing do not count as missed runs.
             schedule.handled_at_ms = now_ms();
         }
         write(ctx, &scope, &once, &schedule, revision).await

@@ -1,4 +1,4 @@
-//! Scheduled snapshots. A run queues the same requests as a user would.
+//! Scheduled snapshots. A run queues the same create and delete jobs as a user's requests would.
 
 use hearth_service::error::ApiError;
 use plasmavmc_client::snapshots::{VmSnapshotCreate, VmSnapshotState};
@@ -19,12 +19,13 @@ use uuid::Uuid;
 
 use crate::retention::RestoreHold;
 
-/// How long a run waits for one VM.
+/// How long a run waits for the snapshot of one VM.
 const WAIT_LIMIT_MS: i64 = 600_000;
 const HOLD_NOTE: &str =
     "; the schedule keeps all snapshots from before the cluster's restore until its retention is set again";
 
-/// A snapshot would keep an HA VM with a disposable root disk from failing over.
+/// Whether a schedule that selects all VMs or VMs by label includes this VM. It must run on KVM. An HA VM
+/// with a disposable root disk is skipped, because a snapshot would prevent its failover.
 pub(crate) fn is_suitable(vm: &VmRecord) -> bool {
     vm.hypervisor == Hypervisor::KVM
         && !(vm.ha && vm.boot_volume().is_none() && vm.disks.replication.is_none())
@@ -57,6 +58,7 @@ pub(crate) fn validate(schedule: &ScheduleRecord) -> Result<(), ApiError> {
     .hint("give --keep options that add up to such a number"))
 }
 
+/// Returns the job that takes a snapshot of `vm`, named after the schedule and the current time.
 pub(crate) async fn creation(
     scope: &Scope<'_>,
     schedule: &ScheduleRecord,
@@ -84,7 +86,8 @@ pub(crate) async fn creation(
     .await
 }
 
-/// Counts a snapshot in its run, and queues the deletion of those that have expired. `None` while it is being taken.
+/// Records the result of a snapshot in its run, and returns the writes that queue the deletion of expired
+/// snapshots. Returns `None` while the snapshot is still being taken.
 pub(crate) async fn settle(
     scope: &Scope<'_>,
     schedule: &ScheduleRecord,
@@ -125,7 +128,8 @@ pub(crate) async fn settle(
     }
     run.job = None;
     run.pending = run.pending.saturating_sub(1);
-    // Also after a failure, so that a shorter retention frees a VM that has reached a limit.
+    // Prune after a failure too, so that shortening the retention unblocks a VM that has reached a snapshot
+    // limit.
     if let Some(id) = run.cursor
         && let Some(view) = scope.store.vm(scope.project.id, id).await?
     {
@@ -134,6 +138,8 @@ pub(crate) async fn settle(
     Ok(Some(WriteSet::default()))
 }
 
+/// Returns the writes that queue the deletion of the VM's expired snapshots. Only snapshots that this
+/// schedule created are considered.
 async fn prune(
     scope: &Scope<'_>,
     schedule: &ScheduleRecord,

@@ -29,11 +29,12 @@ use crate::{Backups, location, parse_name, precondition, probe};
 const MAX_TARGETS: usize = 32;
 const MAX_PROJECTS: usize = 1000;
 const MAX_SECRET_BYTES: usize = 1024;
-/// At less, concurrent jobs would wait longer for a chunk than their transfers allow.
+/// Minimum bandwidth limit. At a lower rate, concurrent jobs would wait so long for a chunk that their
+/// transfers time out.
 const MIN_BYTES_PER_S: u64 = 1 << 20;
-/// Bounds the location in a record, most of which is a CA certificate.
+/// Maximum size of a serialized location, most of which is a CA certificate.
 const MAX_LOCATION_BYTES: usize = 64 << 10;
-/// The permission that makes a cluster administrator, as far as backups are concerned.
+/// The permission to manage targets. For backups, a caller who has it counts as a cluster administrator.
 pub(super) const MANAGE: &str = "vmc.backuptarget.set";
 
 pub(super) fn missing(name: &str) -> ApiError {
@@ -49,7 +50,8 @@ pub(super) async fn find(store: &Store, name: &str) -> Result<Stored<TargetRecor
         .ok_or_else(|| missing(name))
 }
 
-/// The target that a project's new backups go to: the named one, or its only one.
+/// Returns the target for a project's new backups: the named target, or the only one that is offered to the
+/// project.
 pub(super) async fn choose(scope: &Scope<'_>, name: Option<&str>) -> Result<Stored<TargetRecord>, ApiError> {
     let mut targets = scope.store.backup_targets().await?;
     targets.retain(|target| {
@@ -71,7 +73,7 @@ pub(super) async fn choose(scope: &Scope<'_>, name: Option<&str>) -> Result<Stor
     }
 }
 
-/// What a project may know about a target.
+/// Returns the fields of a target that a project may see.
 fn summary(target: &TargetRecord) -> BackupTarget {
     let mut shown = BackupTarget::default();
     shown.name = target.name.to_string();
@@ -85,6 +87,7 @@ fn summary(target: &TargetRecord) -> BackupTarget {
     shown
 }
 
+/// Returns all details of a target, for cluster administrators.
 async fn details(app: &Backups, store: &Store, target: &TargetRecord) -> Result<BackupTarget, ApiError> {
     let mut shown = summary(target);
     shown.location = Some(location::text(&target.location));
@@ -183,7 +186,8 @@ fn requested_location(request: &BackupTargetCreate) -> Result<TargetLocation, Ap
     Ok(location)
 }
 
-/// Tests a write, and that all servers share a directory. Returns the servers that did not answer.
+/// Checks that the repository is writable and, for a directory, that all servers share it. Returns the
+/// servers that did not respond.
 async fn exercise(
     store: &Store,
     repository: &Repository,
@@ -220,7 +224,7 @@ pub async fn create(
     let projects = Some(project_ids(app, &request.projects)?).filter(|projects| !projects.is_empty());
     let upload_limit = bandwidth(request.upload_limit, 0)?;
     let download_limit = bandwidth(request.download_limit, 0)?;
-    // Without the secrets: the request's digest is stored, and would allow guessing them.
+    // The secrets are left out, because the request's digest is stored and would allow guessing them.
     let once = Once::new(
         store,
         None,
@@ -284,7 +288,8 @@ pub async fn create(
     .await
 }
 
-/// Points a target at the location and secrets that a cluster restore was given, sealed for `context`.
+/// Updates a target with the location and secrets that were supplied to a cluster restore. `sealed` is a
+/// `BackupTargetCreate` that was sealed for `context`.
 pub(super) async fn relocate(
     store: &Store,
     repositories: &crate::Repositories,
@@ -406,7 +411,8 @@ pub async fn update(
     .await
 }
 
-/// Tests the new secrets, changes the repository's passphrase if it has another one, and returns them sealed.
+/// Tests the updated secrets and returns them sealed. Changes the repository's passphrase if the new one does
+/// not open it.
 async fn new_secrets(
     app: &Backups,
     store: &Store,
@@ -421,7 +427,8 @@ async fn new_secrets(
     };
     let secrets = with(update.passphrase.as_ref().unwrap_or(&old.passphrase));
     check_secrets(&target.location, &secrets)?;
-    // The repository has the new passphrase already if another cluster changed it, or an earlier attempt was cut off.
+    // The repository may already have the new passphrase, if another cluster changed it or an earlier attempt
+    // was interrupted.
     match repositories.open_with(target, &secrets).await {
         Err(error) if error.kind == ErrorKind::InvalidArgument && update.passphrase.is_some() => {
             let repository = repositories.open_with(target, &with(&old.passphrase)).await?;
@@ -491,7 +498,8 @@ pub async fn delete(
         check_unused(app, store, &target).await?;
         crate::cluster::api::check_unused(store, &target).await?;
         let mut change = once.write_set(&())?;
-        // No target, schedule or job was written since.
+        // The checks above are valid only if no target or schedule was written, and no job was created, since
+        // `revision`.
         change
             .guards
             .push(Compare::mod_revision(backups::ALL).of_prefix().less(revision + 1));
@@ -514,6 +522,7 @@ pub async fn delete(
     .await
 }
 
+/// Fails if a schedule of an existing project, or a running job, uses the target.
 async fn check_unused(app: &Backups, store: &Store, target: &Name) -> Result<(), ApiError> {
     for Stored { value: schedule, .. } in store.backup_schedules(None).await? {
         if let Some(project) = app.authorizer().project_by_id(schedule.project_id)

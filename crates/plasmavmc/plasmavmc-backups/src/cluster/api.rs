@@ -1,4 +1,4 @@
-//! The requests for cluster backups.
+//! API handlers for cluster backups and their schedule.
 
 use hearth_backup::{BackupError, Manifest, Repository};
 use hearth_service::error::{ApiError, ErrorKind};
@@ -39,7 +39,7 @@ fn summary(target: &Name, backup: &Manifest) -> Result<ClusterBackup, ApiError> 
     Ok(shown)
 }
 
-/// The named target, or the only one.
+/// Returns the named target, or the cluster's only target if no name is given.
 async fn choose_target(store: &Store, name: Option<&str>) -> Result<Name, ApiError> {
     if let Some(name) = name {
         return Ok(targets::find(store, name).await?.value.name);
@@ -53,7 +53,8 @@ async fn choose_target(store: &Store, name: Option<&str>) -> Result<Name, ApiErr
     }
 }
 
-/// The target that holds the backup `id`, whether or not its manifest is readable.
+/// Finds the target, repository and namespace that hold the backup `id`, even if its manifest is unreadable.
+/// If the backup is not found and a target could not be searched, returns that target's error.
 async fn locate(app: &Backups, id: &str) -> Result<(Name, Repository, String), ApiError> {
     let mut failure = None;
     for target in app.store().backup_targets().await? {
@@ -230,7 +231,8 @@ pub async fn set_schedule(
         app.in_cluster(ctx, DELETE)?;
     }
     state::update(store, None, &|state| {
-        // Setting the same times again neither skips a run nor hides that one is overdue.
+        // If the cron expression is unchanged, keep the timestamps. Resetting them would skip a due run or
+        // hide an overdue one.
         let (created_at_ms, handled_at_ms) = {
             let times = state
                 .schedule

@@ -1,6 +1,7 @@
-//! The disks of VMs and the volumes in a cluster backup.
+//! Copies VM disks and volumes into a cluster backup.
 //!
-//! A volume's file is named by the volume alone, because it may be attached elsewhere in the backup's copy of Chainfire.
+//! A volume's file name contains only the volume's id and not its VM, because the backup's snapshot of
+//! Chainfire may show the volume attached to another VM.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -54,7 +55,7 @@ pub(super) fn volume_label(volume: &VolumeRecord) -> String {
     format!("volume {}/{}", volume.project, volume.name)
 }
 
-/// Finds who can open a volume now.
+/// Returns the volume's current record, and the node or VM through which its data can be accessed.
 pub(super) async fn open_volume(
     app: &Backups,
     volume: &VolumeRecord,
@@ -75,6 +76,8 @@ pub(super) async fn open_volume(
     Ok((found, opener))
 }
 
+/// Adds the disks of all VMs to the backup, then the remaining volumes. Disks that cannot be exported are
+/// listed in `omitted`.
 pub(super) async fn add_all(
     attempt: &Attempt<'_>,
     writer: &mut BackupWriter,
@@ -99,7 +102,7 @@ pub(super) async fn add_all(
                     .collect();
                 let metadata = Metadata::of_vm(store, &vm, &BackupTask::default()).await?;
                 let entry = Entry::new(&vm, metadata, &export)?;
-                // Two VMs can have had the same name during one backup.
+                // A name can pass from one VM to another during a backup. Only the first VM gets an entry.
                 if handled.insert(entry_file(&vm)) {
                     entry.write(&entry_file(&vm), writer).await?;
                 }
@@ -150,7 +153,8 @@ async fn is_volume_deleted(app: &Backups, volume: &VolumeRecord) -> Result<bool,
     Ok(now.is_none_or(|now| now.value.volume.deleting))
 }
 
-/// A disk that is deleted halfway through its copy starts the backup again, without it.
+/// Turns the failed copy of a deleted disk into a retryable error, so that the backup starts again without
+/// that disk.
 fn restart_if(is_deleted: bool, error: ApiError) -> ApiError {
     if is_deleted {
         ApiError::new(
@@ -162,7 +166,7 @@ fn restart_if(is_deleted: bool, error: ApiError) -> ApiError {
     }
 }
 
-/// `None`: the VM was deleted.
+/// Starts an export of the VM's disks, waiting while they are busy. Returns `None` if the VM was deleted.
 async fn export_vm(app: &Backups, listed: &VmRecord) -> Result<Option<(VmRecord, Export)>, ApiError> {
     let deadline = Instant::now() + BUSY_LIMIT;
     loop {
@@ -200,7 +204,8 @@ async fn export_volume(app: &Backups, volume: &VolumeRecord) -> Result<Export, A
     }
 }
 
-/// Stores the items of an export under `names`, except a volume that another VM had a moment ago.
+/// Stores the items of an export under `names`. Skips a file that is already in the backup, as when a volume
+/// moved from another VM during the backup.
 async fn copy(
     mut export: Export,
     names: Vec<String>,

@@ -1,5 +1,7 @@
-//! The job of a cluster backup or verification. Its run in the state record decides its outcome, because older servers start,
-//! cancel and carry out runs without knowing of the job.
+//! The job that takes or verifies a cluster backup.
+//!
+//! The job's outcome is taken from its run in the state record, because older servers start, cancel and
+//! execute runs without a job.
 
 use chainfire_client::Compare;
 use hearth_backup::{BackupError, Manifest, Repository};
@@ -16,7 +18,7 @@ use crate::repositories::api_error;
 use crate::retention::{Candidate, RestoreHold, expired, file_names};
 use crate::{Backups, precondition, scheduler, targets};
 
-/// Bounds a message in the state record.
+/// Maximum length of an error message in the state record.
 const MAX_MESSAGE_CHARS: usize = 4000;
 
 /// Starts scheduled runs, and stops the jobs of runs that have ended.
@@ -47,6 +49,8 @@ async fn advance(app: &Backups, leader: &Compare) -> PassResult {
     Ok(Next::Idle)
 }
 
+/// Executes the job's run if it is still active, and returns the run's outcome. An `Unavailable` error leaves
+/// the run active for a retry.
 #[hearth_service::boxed]
 pub async fn run(app: &Backups, job: &Job) -> Result<String, ApiError> {
     let mut state = state::load(app.store()).await?.value;
@@ -83,6 +87,8 @@ async fn finish(job: &Job, outcome: Outcome) -> Result<StateRecord, ApiError> {
     .await
 }
 
+/// Ends the run if it is still active, and replaces `outcome` with the one recorded in the run. A failed or
+/// retried backup may have left unreferenced chunks, so it also requests garbage collection.
 #[hearth_service::boxed]
 pub async fn clean_up(
     app: &Backups,
@@ -106,6 +112,7 @@ pub async fn clean_up(
     Ok(())
 }
 
+/// One attempt to execute a run.
 pub(super) struct Attempt<'a> {
     pub(super) app: &'a Backups,
     job: &'a Job,
@@ -113,6 +120,7 @@ pub(super) struct Attempt<'a> {
 }
 
 impl Attempt<'_> {
+    /// Records the current step in both the run and the job's operation.
     pub(super) async fn step(&self, name: &str) -> Result<(), ApiError> {
         state::update(self.app.store(), Some(&self.job.leader), &|state| {
             if let Some(run) = state.active().filter(|run| run.id == self.run.id) {
@@ -125,7 +133,8 @@ impl Attempt<'_> {
         self.job.step(name, None).await
     }
 
-    /// Returns what a new backup omits.
+    /// Writes the backup unless it already exists, verifies it, and prunes old backups if the run is
+    /// scheduled. Returns the descriptions of what a new backup omits.
     async fn execute(&self) -> Result<Vec<String>, ApiError> {
         let repositories = &self.app.repositories;
         let target = targets::find(self.app.store(), self.run.target.as_str()).await?;
@@ -164,6 +173,8 @@ impl Attempt<'_> {
         })
     }
 
+    /// Reads back the whole backup, and records the result in its metadata if the repository is writable.
+    /// Fails if the backup is corrupt.
     async fn verify(&self, repository: &Repository, backup: &Manifest) -> Result<(), ApiError> {
         api::metadata(backup)?;
         self.step(state::VERIFYING).await?;
@@ -186,6 +197,8 @@ impl Attempt<'_> {
         .hint("check the target's storage, then take a new backup"))
     }
 
+    /// Deletes expired scheduled backups, except those that a job, an unfinished restore or a [`RestoreHold`]
+    /// still needs.
     async fn prune(&self, repository: &Repository, namespace: &str) -> Result<(), ApiError> {
         let store = self.app.store();
         let Some(schedule) = state::load(store)

@@ -5,8 +5,9 @@
 //!                                                         '--> Chainfire, keys, specs, databases, images, disks --> verify --> prune
 //! ```
 //!
-//! They are taken here because the targets, images and disks are here. For Chainfire and FlareDB the runner uses its node's
-//! operator certificates, as `hearth chainfire backup` and `hearth db backup` do. One run is active at a time.
+//! PlasmaVMC takes cluster backups because it owns the targets, images and disks. To read Chainfire and
+//! FlareDB, the job uses its node's operator certificates, as `hearth chainfire backup` and `hearth db
+//! backup` do. Only one run is active at a time.
 
 pub mod api;
 pub mod disks;

@@ -1,4 +1,5 @@
-//! The files and specs of control-plane nodes. Every server publishes its node's spec, so that any can back up all.
+//! The key files and node specs of control-plane nodes in a cluster backup. Every server publishes its node's
+//! spec in Chainfire, so that any server can back up all of them.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -17,10 +18,10 @@ use plasmavmc_store::while_doing;
 use crate::repositories::api_error;
 use crate::{Backups, precondition};
 
-/// The text of each node's spec, which has its own version.
+/// Key prefix for the text of each node's spec. The text carries its own format version.
 const SPECS: &str = "/plasmavmc/v1/nodespecs/";
 const PUBLISH_PERIOD: Duration = Duration::from_secs(60);
-/// A cluster cannot be restored without these.
+/// The files without which a cluster cannot be restored.
 const REQUIRED: [&str; 4] = ["pki/ca.crt", "pki/ca.key", "pki/seal.key", "pki/dns-seal.key"];
 
 fn unreadable(error: &NodeError) -> ApiError {
@@ -91,7 +92,7 @@ pub fn task(app: &Backups) -> BackgroundTask {
     .max_backoff(PUBLISH_PERIOD)
 }
 
-/// The specs of the nodes that have a Chainfire member.
+/// Returns the specs of this node and of all nodes that run a Chainfire member, by node name.
 pub(super) async fn specs(
     app: &Backups,
     layout: &Layout,
@@ -117,12 +118,13 @@ pub(super) async fn specs(
     Ok(specs.collect())
 }
 
-/// The CA's files, which must match the snapshot of Chainfire.
+/// Reads the CA's certificate and key, which must match the backup's snapshot of Chainfire.
 pub(super) fn authority_files(layout: &Layout) -> [Option<Vec<u8>>; 2] {
     ["ca.crt", "ca.key"].map(|file| fs::read(layout.pki(file)).ok())
 }
 
-/// Adds the cluster's keys: everything in `pki/` except the certificates of processes, which a restore issues anew.
+/// Adds the cluster's keys and credentials to the backup. The leaf certificates in `pki/` are left out,
+/// because a restore issues new ones.
 pub(super) async fn add_files(layout: &Layout, writer: &mut BackupWriter) -> Result<(), ApiError> {
     let mut files: BTreeMap<String, PathBuf> = BTreeMap::new();
     let mut holders: Vec<String> = layout

@@ -1,4 +1,5 @@
-//! One VM of a cluster backup, presented as a backup of that VM.
+//! Presents one VM of a cluster backup as an ordinary VM backup, so that it can be restored or downloaded on
+//! its own.
 
 use hearth_backup::{BackupWriter, Manifest, Repository};
 use hearth_service::error::{ApiError, ErrorKind};
@@ -15,13 +16,14 @@ use crate::metadata::Metadata;
 use crate::precondition;
 use crate::repositories::api_error;
 
-/// Followed by `PROJECT/NAME`; the file holds an [`Entry`].
+/// Prefix of the files that hold an [`Entry`]. It is followed by the VM's `PROJECT/NAME`.
 const PREFIX: &str = "vm-settings/";
 
+/// The metadata and file list of one VM in a cluster backup.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Entry {
     metadata: Value,
-    /// The name of each file in the cluster backup, and in a backup of the VM.
+    /// For each file, its name in the cluster backup and its name in a VM backup.
     files: Vec<(String, String)>,
 }
 
@@ -53,6 +55,7 @@ impl Entry {
     }
 }
 
+/// Returns the `PROJECT/NAME` of each VM in a cluster backup.
 pub(super) fn names(backup: &Manifest) -> Vec<String> {
     backup
         .files
@@ -105,7 +108,7 @@ pub(crate) async fn select(
     Ok(backup)
 }
 
-/// Refuses what applies only to a whole cluster backup.
+/// Fails if the locator selects one VM of a cluster backup, for operations that apply only to a whole backup.
 pub(crate) fn refuse(at: &BackupLocator, verb: &str) -> Result<(), ApiError> {
     match at.from_vm {
         Some(_) => Err(

@@ -1,4 +1,7 @@
-//! The one record with the schedule and the recent runs.
+//! The state of cluster backups: a single Chainfire record that holds the schedule and the recent runs.
+//!
+//! At most one run is active. Every change is a compare-and-swap on this record, so two servers cannot both
+//! start a run.
 
 use chainfire_client::Compare;
 use hearth_service::error::ApiError;
@@ -18,22 +21,23 @@ use crate::retention::RestoreHold;
 use crate::{precondition, schedules};
 
 pub(super) const KEY: &str = "/plasmavmc/v1/backups/cluster";
-/// The step of a run whose backup is stored.
+/// The step of a run once its backup has been stored.
 pub(super) const VERIFYING: &str = "verifying";
-/// The step of the run whose backup this cluster was restored from.
+/// The step that marks the run whose backup this cluster was restored from.
 pub(super) const RESTORED: &str = "restored";
 const MAX_RUNS: usize = 10;
-/// How long after its time a scheduled backup may still be missing.
+/// How long after its due time a scheduled backup counts as overdue.
 const GRACE_MS: i64 = 6 * 3_600_000;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct StateRecord {
     version: u32,
     pub schedule: Option<Schedule>,
-    /// Newest first.
+    /// The most recent runs, newest first. Only the first can be active.
     pub(super) runs: Vec<Run>,
     pub last_success_at_ms: Option<i64>,
-    /// When the last backup began that did all that the schedule asks for. `None`: at `last_success_at_ms`.
+    /// The start of the last backup that satisfied the schedule. `None` means that it equals
+    /// `last_success_at_ms`.
     pub(super) schedule_met_at_ms: Option<i64>,
 }
 
@@ -56,7 +60,7 @@ pub(super) struct Run {
     pub(super) id: Uuid,
     pub(super) target: Name,
     pub(super) task: Task,
-    /// `None` if an older server started it.
+    /// The actor who started the run. `None` if an older server started it.
     pub(super) who: Option<String>,
     pub(super) step: String,
     pub(super) started_at_ms: i64,
@@ -162,7 +166,8 @@ impl StateRecord {
         }
         self.runs.insert(0, run);
         if self.runs.len() > MAX_RUNS {
-            // Other runs must not push out the result of the last scheduled one.
+            // Drop the oldest run, unless it is the last finished scheduled run, whose result health checks
+            // need.
             let last_scheduled = self
                 .runs
                 .iter()
@@ -196,7 +201,8 @@ impl StateRecord {
         self.schedule_met_at_ms.or(self.last_success_at_ms).unwrap_or(0)
     }
 
-    /// Ends the run `id` if it is active. A manual backup stands in for a scheduled one only if it is equivalent.
+    /// Ends the run `id` if it is active. A manual backup satisfies the schedule only if it has the same
+    /// target, and includes disks when the schedule does.
     pub(super) fn finish(&mut self, id: Uuid, outcome: Outcome) {
         let Some(run) = self.active().filter(|run| run.id == id) else {
             return;
@@ -238,7 +244,8 @@ impl StateRecord {
         self.start(run)
     }
 
-    /// When the first scheduled backup after the last success is due, and why the last attempt at it failed.
+    /// Returns when the first scheduled backup after the last success is due, and the error of the last
+    /// failed attempt since then. Returns `None` if there is no schedule.
     fn outstanding(&self) -> Option<(Option<i64>, Option<&String>)> {
         let schedule = self.schedule.as_ref()?;
         let since = self.schedule_met_at_ms().max(schedule.created_at_ms);
@@ -263,7 +270,7 @@ impl StateRecord {
             .is_some_and(|(due, error)| error.is_some() || due.is_some_and(|due| now_ms > due + GRACE_MS))
     }
 
-    /// The schedule as the monitor reads it.
+    /// Returns the state of the schedule as JSON for the monitor.
     pub fn health(&self) -> Option<serde_json::Value> {
         let (due_ms, error) = self.outstanding()?;
         Some(serde_json::json!({ "due_ms": due_ms, "grace_ms": GRACE_MS, "error": error }))
@@ -282,8 +289,9 @@ pub async fn load(store: &Store) -> Result<Stored<StateRecord>, ApiError> {
     Ok(store.get(KEY).await?.unwrap_or_else(empty))
 }
 
-/// Applies `change` in a transaction that also checks `guard`, and returns the result. Writes only if something changes.
-/// An active run gets its job in the same transaction.
+/// Applies `change` to the record in a transaction that also checks `guard`, and returns the new record.
+/// Retries on a conflict, and writes only if something changed. The job of an active run is queued in the
+/// same transaction, so a crash cannot leave a new run without its job.
 pub(super) async fn update(
     store: &Store,
     guard: Option<&Compare>,

@@ -1,7 +1,8 @@
 //! Writes one cluster backup.
 //!
-//! Chainfire comes first. What it refers to (audit blocks, images, disks) is written before the reference, so the later copies
-//! hold at least that much. A part that cannot be read is listed as omitted: a broken cluster still needs its backups.
+//! Chainfire is copied first. Data that it refers to (audit blocks, images, disks) is always written before
+//! the reference, so the later copies contain everything that the snapshot refers to. A part that cannot be
+//! read is listed as omitted instead of failing the backup, because a damaged cluster needs backups too.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -64,7 +65,8 @@ pub(super) async fn write(
     );
     let chainfire = Client::connect(&own_member, Some(identity(&layout, &layout.operator())?));
     let chainfire = chainfire.map_err(while_doing("connecting"))?;
-    // These reads are linearizable, so the member's snapshot has everything that was acknowledged before.
+    // These reads are linearizable, so afterwards the member's snapshot contains every write that was
+    // acknowledged before them.
     metadata.specs = node::specs(app, &layout, &chainfire).await?;
     let authority = node::authority_files(&layout);
     let snapshot = snapshot(&chainfire.with_deadline(SNAPSHOT_LIMIT), scratch(&layout)?).await?;
@@ -115,7 +117,8 @@ async fn snapshot(chainfire: &Client, mut file: File) -> Result<File, ApiError> 
     is_complete.then_some(file).ok_or_else(cut)
 }
 
-/// Tenants' databases and the built-in ones, which hold the audit log. Stored metrics are left out for their size.
+/// Lists the tenants' databases and the built-in ones, which hold the audit log. The metrics keyspace is left
+/// out because of its size.
 async fn list_databases(layout: &Layout, identity: &Identity) -> flaredb_client::Result<(Pd, Vec<Database>)> {
     let pd = Pd::connect(&layout.placement_drivers(), Some(identity.clone()))?;
     let tenants = pd.databases().await?;

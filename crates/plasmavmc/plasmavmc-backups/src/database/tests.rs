@@ -1,4 +1,5 @@
-//! A database's backup holds its keys, so the permissions for backups do not suffice.
+//! Authorization tests. A database backup exposes the database's keys, so backup permissions alone are not
+//! enough.
 
 use std::time::{Instant, SystemTime};
 

@@ -54,6 +54,8 @@ impl Job {
         }
     }
 
+    /// Cleans up after the job has ended. For a backup, returns the writes that update its schedule's run
+    /// and, after a failed or repeated attempt, request garbage collection of leftover chunks.
     #[hearth_service::boxed]
     pub async fn clean_up(&self, outcome: &mut Outcome) -> Result<WriteSet, ApiError> {
         if let Task::Restore(task) = &self.record.task {
@@ -109,7 +111,7 @@ impl Job {
         }))
     }
 
-    /// Counts an ended backup in its schedule's run.
+    /// Returns the write that records a finished backup in its schedule's run.
     async fn tally(&self, task: &BackupTask, outcome: &Outcome) -> Result<WriteSet, ApiError> {
         let Some(Stored {
             value: mut schedule,

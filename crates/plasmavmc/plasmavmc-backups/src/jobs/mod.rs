@@ -28,7 +28,8 @@ use crate::{Backups, targets};
 
 const MAX_DESCRIPTION_CHARS: usize = 1024;
 
-/// A job on `backup`, or without one, a job that takes a backup with the job's id.
+/// Creates a job that operates on `backup`. If `backup` is `None`, the job takes a new backup, which gets the
+/// job's id.
 pub(super) fn new_job(
     scope: &Scope<'_>,
     target: &TargetRecord,
@@ -46,7 +47,8 @@ pub(super) fn new_job(
     }
 }
 
-/// The writes that queue a job and begin its operation.
+/// Returns the writes that queue a job and begin its operation. They fail if the job's target has been
+/// deleted.
 pub fn queue(job: &JobRecord, who: &str, vm_name: &Name) -> Result<WriteSet, ApiError> {
     let job = JobRecord {
         who: who.to_owned(),
@@ -59,7 +61,7 @@ pub fn queue(job: &JobRecord, who: &str, vm_name: &Name) -> Result<WriteSet, Api
     Ok(change)
 }
 
-/// The response to the request that queued a job.
+/// Returns the response to the request that queued a job.
 pub(super) fn accepted(job: &JobRecord, vm_name: &Name) -> BackupJob {
     let mut answer = BackupJob::default();
     answer.id = job.backup.clone();

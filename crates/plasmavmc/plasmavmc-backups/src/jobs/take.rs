@@ -20,6 +20,8 @@ use crate::repositories::api_error;
 use crate::retention::{self, Candidate, RestoreHold};
 use crate::{cluster, contended, precondition, size_text};
 
+/// Runs a backup job. If an earlier attempt has already committed the backup, only the verification and
+/// pruning are repeated.
 pub(super) async fn run(job: &Job, task: &BackupTask) -> Result<String, ApiError> {
     let repository = job.repository().await?;
     let backup = match repository
@@ -68,7 +70,7 @@ async fn earlier_backups(job: &Job, repository: &Repository) -> Result<Vec<(Mani
         .collect())
 }
 
-/// The VM's newest backup, if all of its chunks are still there.
+/// Returns the base for an incremental backup: the VM's newest backup, if all of its chunks still exist.
 async fn base(
     job: &Job,
     repository: &Repository,
@@ -91,8 +93,11 @@ async fn base(
     }
 }
 
-/// Whether its schedule's retention will delete a backup once this one is taken. A full quota must not stop that rotation.
-/// A [`RestoreHold`] is ignored, so that backups continue; it adds at most as many as the retention keeps.
+/// Whether the schedule's retention will delete an older backup once this one is taken. A full quota must not
+/// stop that rotation.
+///
+/// A [`RestoreHold`] is ignored so that backups continue. The quota is then exceeded by at most the number of
+/// backups that the retention keeps.
 async fn replaces_another(job: &Job, task: &BackupTask, repository: &Repository) -> Result<bool, ApiError> {
     let retention = job.schedule(task).await?.map(|schedule| schedule.value.retention);
     let Some(retention) = retention.filter(|retention| *retention != Retention::default()) else {
@@ -150,11 +155,12 @@ async fn write_vm(
     } else {
         base(job, repository, writer).await?
     };
-    // An older agent has tracked the changes of excluded volumes too.
+    // A base that excluded a volume which is now included cannot be used: an older agent tracks the changes
+    // of excluded volumes too, and would send only those.
     let base = base.filter(|(_, base)| base.excluded_volumes.is_subset(&task.excluded_volumes));
     let checkpoint = Checkpoint {
         series: repository.id().to_owned(),
-        // Each attempt has its own point in time.
+        // Each attempt captures a different point in time, so it needs its own checkpoint name.
         name: Uuid::now_v7().to_string(),
         since: base.as_ref().map(|(_, metadata)| metadata.checkpoint.clone()),
     };
@@ -197,7 +203,8 @@ pub(crate) fn file_name(vm: &VmRecord, item: &Item) -> Result<String, ApiError> 
     })
 }
 
-/// Returns the number of data bytes that were read.
+/// Writes the exported disks to the backup, skipping `excluded` volumes. Returns the number of data bytes
+/// that were read.
 async fn copy(
     job: &Job,
     vm: &VmRecord,
@@ -253,7 +260,11 @@ async fn copy(
     }
 }
 
-/// Deletes the expired backups that the same schedule took of this VM, except those that a job is using.
+/// Deletes the expired backups that the same schedule took of this VM or database, except those that a job is
+/// using. Returns how many were deleted.
+///
+/// The chunks by which `newest` differs from them are read back first, so that a damaged backup never
+/// replaces an intact one.
 async fn prune(
     job: &Job,
     task: &BackupTask,
@@ -289,10 +300,11 @@ async fn prune(
             .await
             .map_err(api_error)?;
         if report.damaged_chunks > 0 {
-            // Records the damage, and fails the job.
+            // The full check records the damage in the backup and fails the job.
             verify::check(job, repository, newest).await?;
         }
-        // The collection waits for the end of this job.
+        // Request garbage collection before deleting, so that a crash cannot lose the request. The collection
+        // waits until this job has ended.
         job.store()
             .note_garbage(&job.target, &job.record.namespace)
             .await?;

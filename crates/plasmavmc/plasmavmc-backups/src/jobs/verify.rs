@@ -1,4 +1,4 @@
-//! Verification: reads a whole backup, and records the result in it.
+//! Backup verification: reads every chunk of a backup, and records the result in its metadata.
 
 use hearth_backup::{Manifest, Repository};
 use hearth_service::error::{ApiError, ErrorKind};
@@ -19,6 +19,7 @@ use crate::{Backups, restore};
 const DEFAULT_BOOT_TIMEOUT_S: u32 = 300;
 const MAX_BOOT_TIMEOUT_S: u32 = 3600;
 
+/// Queues a verification of the backup `id`, or a boot test if `options` requests one.
 pub async fn request(
     app: &Backups,
     ctx: &OpContext,
@@ -73,7 +74,7 @@ pub(super) async fn run(job: &Job) -> Result<String, ApiError> {
     check(job, &repository, &backup).await
 }
 
-/// Fails if the backup is corrupt.
+/// Verifies a backup and records the result. Fails if the backup is corrupt.
 #[hearth_service::boxed]
 pub async fn check(job: &Job, repository: &Repository, backup: &Manifest) -> Result<String, ApiError> {
     job.step("verifying", None).await?;

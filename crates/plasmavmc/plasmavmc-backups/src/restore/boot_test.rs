@@ -1,7 +1,7 @@
-//! Boot tests: a backup is restored into a temporary VM that can reach nothing, and started.
+//! Boot tests: restores a backup into a temporary VM without network access, and checks that the guest boots.
 //!
-//! On a routed node the VM is alone in a security group without rules. A node with a user-mode network qualifies only
-//! if it lets no guest open connections.
+//! On a node with routed networking, the VM is the only member of a security group without rules. A node with
+//! user-mode networking is used only if it blocks outgoing connections from all guests.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -28,18 +28,19 @@ use crate::jobs::attempt::Job;
 use crate::metadata::Verification;
 use crate::{contended, parse_name, precondition};
 
-/// The agent can run a guest without network access.
+/// The feature of nodes whose agent can run a guest without network access.
 const ISOLATION: &str = "isolated_guests";
 const NAME_PREFIX: &str = "boot-test-";
 const POLL: Duration = Duration::from_secs(1);
-/// After the first packets, how long to wait for the guest agent's answer or for firmware to report a failed boot.
+/// How long to wait after the guest's first packets, for the guest agent to respond or for the firmware to
+/// report a failed boot.
 const AGENT_GRACE: Duration = Duration::from_secs(20);
 
 pub(super) fn is_test_name(vm: &Name) -> bool {
     vm.as_str().starts_with(NAME_PREFIX)
 }
 
-/// A name that ends in the random part of an id.
+/// Returns a name for a test's VM or security group, ending in the random bits of `id`.
 fn name_after(id: Uuid) -> Result<Name, ApiError> {
     parse_name(&format!("{NAME_PREFIX}{:08x}", id.as_u128() & 0xffff_ffff))
 }
@@ -49,7 +50,8 @@ impl Request<'_> {
         let name = name_after(Uuid::now_v7())?;
         let local = Some(StorageClass::Local);
         let mut config = self.empty_vm(&name, local)?;
-        // Nothing may take the copy for the original: no label selects it, and no group has it as a member.
+        // The copy must not be mistaken for the original, so it has no labels and belongs to no network or
+        // group.
         config.labels = Labels::default();
         config.network = None;
         config.groups = Vec::new();
@@ -60,7 +62,8 @@ impl Request<'_> {
         let mut volumes = self.plan_volumes(&name, &[], local, &mut Vec::new()).await?;
         self.choose_pools(None, (None, Some(&mut config)), &mut volumes, &mut Vec::new())
             .await?;
-        // The guest needs its disk serials to boot. It has another MAC address, for which cloud-init needs a new instance id.
+        // The guest needs its disk serials to boot. Its MAC address is new, and cloud-init configures that
+        // only for a new instance id.
         let mut identity = self.saved_identity(&volumes);
         identity.uuid = VmId::from_uuid(Uuid::now_v7());
         identity.nics = Vec::new();
@@ -111,6 +114,7 @@ pub(super) async fn run(
     }
 }
 
+/// Moves the VM into a new security group without rules, unless it uses user-mode networking.
 async fn isolate(job: &Job) -> Result<(), ApiError> {
     let store = job.store();
     let view = job.vm().await?;
@@ -130,7 +134,7 @@ async fn isolate(job: &Job) -> Result<(), ApiError> {
         guards: job.guards().await?,
         writes: Vec::new(),
     };
-    // It is not written if an earlier attempt has created it.
+    // This writes nothing if an earlier attempt has already created the group.
     store
         .write_security_group(
             before.project_id,
@@ -150,7 +154,8 @@ async fn isolate(job: &Job) -> Result<(), ApiError> {
         .ok_or_else(contended)
 }
 
-/// Returns whether the test's security group is gone, or was taken over by another VM.
+/// Deletes the test's security group, unless another VM now uses it. Returns whether nothing is left to clean
+/// up.
 pub(super) async fn remove_security_group(job: &Job) -> Result<bool, ApiError> {
     let store = job.store();
     let project = job.record.project_id;
@@ -167,7 +172,8 @@ pub(super) async fn remove_security_group(job: &Job) -> Result<bool, ApiError> {
         .await?)
 }
 
-/// Waits for evidence that the guest came up, or for the reason why it did not.
+/// Waits for the guest to boot. The inner result holds the evidence that it booted, or the reason why it did
+/// not.
 async fn observe(job: &Job, timeout_s: u32) -> Result<Result<&'static str, String>, ApiError> {
     let deadline = Instant::now() + Duration::from_secs(timeout_s.into());
     let mut first_packets: Option<Instant> = None;
@@ -201,7 +207,7 @@ async fn observe(job: &Job, timeout_s: u32) -> Result<Result<&'static str, Strin
                     "no guest agent answered and no packet was sent within {timeout_s} s"
                 )));
             }
-            // The test could not be made, which says nothing about the backup.
+            // The guest could not be observed. That says nothing about the backup, so no result is recorded.
             Err(error) if late => {
                 return Err(precondition(format!(
                     "cannot observe the guest: {}",

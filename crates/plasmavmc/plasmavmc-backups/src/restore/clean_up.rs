@@ -10,7 +10,8 @@ use super::job::{POLL, request_power, start};
 use super::{boot_test, volumes};
 use crate::jobs::attempt::Job;
 
-/// Returns when nothing is left, and adds the state of an overwritten VM to a failure.
+/// Cleans up after a restore job, and returns once everything is removed. If an in-place restore failed,
+/// appends the VM's resulting state to the error.
 pub async fn run(
     job: &Job,
     task: &RestoreTask,
@@ -39,13 +40,14 @@ pub async fn run(
         if done && (!boot_test || boot_test::remove_security_group(job).await?) {
             return Ok(());
         }
-        // This lasts as long as the VM's node is unreachable.
+        // The cleanup cannot finish while the VM's node is unreachable, so back off.
         tokio::time::sleep(pause).await;
         pause = (pause + POLL).min(40 * POLL);
     }
 }
 
-/// Releases an overwritten VM, or deletes a new one. Returns whether that is complete.
+/// Takes the next step to release the hold on an overwritten VM, or to delete a new VM. Returns whether that
+/// is complete.
 async fn settle_vm(job: &Job, task: &RestoreTask) -> Result<bool, ApiError> {
     let Some(view) = job.find_vm().await? else {
         return Ok(true);

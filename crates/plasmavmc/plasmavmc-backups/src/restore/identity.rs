@@ -1,4 +1,5 @@
-//! Decides whether a restored guest is the machine of the backup again, or a copy of it.
+//! Decides whether a restored VM takes over the original's identity (UUID, addresses and disk serials) or
+//! gets a new one.
 
 use hearth_service::error::ApiError;
 use hearth_types::VmId;
@@ -14,7 +15,8 @@ use crate::metadata::VOLUME_PREFIX;
 const NEW_MAC: &str = "a guest that expects its old MAC address has no network until you change that on its console, or restore with --new-identity";
 
 impl Request<'_> {
-    /// The backup's identity, with its volumes under the names that they are restored as.
+    /// Returns the identity saved in the backup, with disk serials keyed by the names of the restored
+    /// volumes.
     pub(super) fn saved_identity(&self, volumes: &[RestoredVolume]) -> Identity {
         let saved = self.metadata.identity.clone();
         Self::renamed(
@@ -23,7 +25,7 @@ impl Request<'_> {
         )
     }
 
-    /// What the trash still knows of the backup's VM.
+    /// Returns the original VM's identity from the trash, if the VM is still there.
     async fn identity_in_trash(&self) -> Result<Option<Identity>, ApiError> {
         let items = self.scope.store.trash(Some(self.scope.project.id)).await?;
         let original = items
@@ -33,6 +35,8 @@ impl Request<'_> {
         Ok(original.map(|vm| vm.identity_with(&self.config)))
     }
 
+    /// Rekeys the disk serials by the names of the restored volumes, dropping those of volumes that are not
+    /// restored.
     fn renamed(mut identity: Identity, volumes: &[RestoredVolume]) -> Identity {
         let serials = std::mem::take(&mut identity.serials).into_iter();
         identity.serials.extend(serials.filter_map(|(name, serial)| {
@@ -45,7 +49,8 @@ impl Request<'_> {
         identity
     }
 
-    /// The identity for a new VM, or for the `existing` one that is overwritten. `None`: its own.
+    /// Chooses the identity for a new VM, or for the `existing` VM that is overwritten. `None` means that the
+    /// VM keeps its own identity.
     pub(super) async fn choose_identity(
         &self,
         existing: Option<&VmRecord>,
@@ -79,7 +84,8 @@ impl Request<'_> {
             if let Some(known) = self.identity_in_trash().await? {
                 return Ok(Some(Self::renamed(known, volumes)));
             }
-            // Only a new instance configures a NIC with a new MAC address, and here no user data would run again.
+            // cloud-init configures a NIC with a new MAC address only for a new instance. A new identity is
+            // harmless if there is no user data that would run again.
             let keeps_mac = self
                 .config
                 .nics
@@ -96,7 +102,7 @@ impl Request<'_> {
 }
 
 impl Plan {
-    /// Its warnings, and one for each address that `vm` could not get back.
+    /// Returns the plan's warnings, plus one for each IP or MAC address that `vm` could not get back.
     pub(super) fn warnings_for(&self, vm: &VmRecord) -> Vec<String> {
         let mut warnings = self.warnings.clone();
         for port in vm.ports() {

@@ -25,13 +25,14 @@ use uuid::Uuid;
 use super::{Plan, Request, volumes};
 use crate::{precondition, size_text};
 
-/// The settings of a backup, with the size that its root disk really had.
+/// Returns a backup's settings with the disk size set to the actual size of its root disk.
 pub(super) fn settings_for(mut config: VmConfig, root_bytes: u64) -> VmConfig {
     config.disk_bytes = root_bytes;
     config
 }
 
-/// The stopped VM, the stop as an operation of the restore `id`, and the writes that supersede earlier power requests.
+/// Plans the stop of a VM for the restore `id`. Returns the stopped VM's record, the stop operation, and the
+/// writes that supersede earlier power requests.
 pub(super) async fn plan_stop(
     store: &Store,
     vm: &VmRecord,
@@ -46,7 +47,8 @@ pub(super) async fn plan_stop(
 }
 
 impl Request<'_> {
-    /// `None`: the VM has changed meanwhile.
+    /// Queues a restore that overwrites an existing VM. Returns `None` if the VM changed concurrently and the
+    /// request must be retried.
     pub(super) async fn in_place(
         &self,
         view: &VmView,
@@ -87,8 +89,8 @@ impl Request<'_> {
                 &mut warnings,
             )
             .await?;
-        plasmavmc_vms::protection::check_volumes_of(store, vm, |held| {
-            held.boot || volumes.iter().any(|restored| restored.id == held.id)
+        plasmavmc_vms::protection::check_volumes_of(store, vm, |attached| {
+            attached.boot || volumes.iter().any(|restored| restored.id == attached.id)
         })
         .await?;
         self.choose_pools(
@@ -109,7 +111,7 @@ impl Request<'_> {
             );
         }
         self.check_new_volumes(&volumes).await?;
-        // Refused now rather than after the import.
+        // Check the settings now, so that they are not rejected only after the import.
         reconfigure(
             self.app,
             self.scope,
@@ -135,7 +137,8 @@ impl Request<'_> {
         let (answer, hold, change) = self.queue(&plan, &restored)?;
         let (stopped, stop, superseded) = plan_stop(store, vm, hold.id, self.ctx.actor().name()).await?;
         let change = change.and(admission.cancelling(&jobs, &stop)?);
-        // A stop would interrupt the export, so the job stops the VM when its turn comes.
+        // Stopping the VM would interrupt an export that is ahead in the queue. In that case the job stops
+        // the VM when it starts.
         let (mut held, mut change) = if was_running && admission.waits_for(Activity::Export) {
             (vm.clone(), change)
         } else {
@@ -156,10 +159,12 @@ impl Request<'_> {
     fn check_replaceable(&self, vm: &VmRecord) -> Result<(), ApiError> {
         check_unprotected(vm)?;
 
-        let (name, elsewhere) = (&vm.name, "restore under another name with --name");
+        let name = &vm.name;
+        let rename_hint = "restore under another name with --name";
         if vm.hypervisor.as_str() != self.config.hypervisor {
             return Err(
-                precondition(format!("VM `{name}` uses another hypervisor than the backup")).hint(elsewhere),
+                precondition(format!("VM `{name}` uses another hypervisor than the backup"))
+                    .hint(rename_hint),
             );
         }
         match vm
@@ -173,13 +178,13 @@ impl Request<'_> {
                     size_text(self.root_bytes)
                 );
                 Err(precondition(message)
-                    .hint(format!("grow it with `hearth volume resize`, or {elsewhere}")))
+                    .hint(format!("grow it with `hearth volume resize`, or {rename_hint}")))
             }
             None => Ok(()),
         }
     }
 
-    /// What stays as it is, although the backup has it otherwise.
+    /// Returns a warning for each setting that differs from the backup but is not restored.
     fn differences(&self, vm: &VmRecord) -> Vec<String> {
         let now = vm.config();
         let then = &self.config;

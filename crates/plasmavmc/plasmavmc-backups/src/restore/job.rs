@@ -31,6 +31,8 @@ use crate::{precondition, size_text};
 
 pub(super) const POLL: Duration = Duration::from_millis(250);
 
+/// Runs one attempt of a restore. The job record stores the [`Stage`], so an attempt after a crash repeats
+/// the import unless it was recorded as committed.
 #[hearth_service::boxed]
 pub async fn run(job: &Job, task: &RestoreTask) -> Result<Success, ApiError> {
     let (repository, backup) = job.backup().await?;
@@ -45,7 +47,7 @@ pub async fn run(job: &Job, task: &RestoreTask) -> Result<Success, ApiError> {
         }
         wait_until_stopped(job).await?;
         match import(job, task, &repository, &backup).await {
-            // Records the damage in the backup, so that later backups and retention do not rely on it.
+            // Record the damage in the backup, so that later backups and retention do not rely on it.
             Err(error) if error.kind == ErrorKind::DataLoss => {
                 return verify::check(job, &repository, &backup).await.and(Err(error));
             }
@@ -84,7 +86,8 @@ pub async fn run(job: &Job, task: &RestoreTask) -> Result<Success, ApiError> {
     Ok((result, change.and(rewriting(&view.record, &vm)?)))
 }
 
-/// Protects the restored volumes that were protected. Their serial numbers are written in a later transaction.
+/// Turns deletion protection back on for the restored volumes that had it. Their serial numbers are written
+/// in a later transaction.
 #[hearth_service::boxed]
 async fn restore_protection(
     job: &Job,
@@ -112,8 +115,10 @@ async fn restore_protection(
     Ok(())
 }
 
-/// Takes back the vCPUs and memory of a VM that has released them, or says why its node has no room. This is a transaction of
-/// its own, because the new settings may write the node's claims too.
+/// Claims vCPUs and memory for a VM that has released them. Returns the reason if its node lacks the
+/// capacity.
+///
+/// This uses a separate transaction, because applying the restored settings may write the node's claims too.
 async fn claim_room(
     job: &Job,
     task: &RestoreTask,
@@ -127,7 +132,7 @@ async fn claim_room(
     }
 }
 
-/// The VM with the settings that it gets once its disks are restored.
+/// Returns the VM's record as it will be once its disks are restored, and the accompanying writes.
 async fn restored_record(
     job: &Job,
     task: &RestoreTask,
@@ -160,7 +165,7 @@ async fn restored_record(
     Ok((vm, change))
 }
 
-/// Changes `vm` so that it runs, and returns the operation of that.
+/// Sets the desired state of `vm` to running, and returns the writes that begin the start operation.
 pub(super) fn start(job: &Job, vm: &mut VmRecord) -> Result<WriteSet, ApiError> {
     request_power(job, vm, Desired::Running, OperationKind::Start)
 }
@@ -180,7 +185,7 @@ pub(super) fn request_power(
     ))?)
 }
 
-/// An overwritten VM keeps running while the restore waits for an export.
+/// Stops a VM that the request left running because the restore had to wait for an export.
 async fn stop_if_running(job: &Job) -> Result<(), ApiError> {
     let vm = job.vm().await?.record;
     if vm.value.desired == Desired::Running {
@@ -192,7 +197,8 @@ async fn stop_if_running(job: &Job) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// The node powers the guest off after the VM's stop timeout, so this ends while the node is reachable.
+/// Waits until the VM has stopped. This needs no timeout, because the node powers the guest off after the
+/// VM's stop timeout.
 async fn wait_until_stopped(job: &Job) -> Result<(), ApiError> {
     loop {
         let view = job.vm().await?;
@@ -253,10 +259,11 @@ async fn import(
         }
         done_bytes += file.size_bytes;
     }
-    // The last moment at which a refusal of the settings leaves the VM untouched.
+    // Check the settings once more. This is the last point at which rejecting them leaves the VM untouched.
     let view = job.vm().await?;
     restored_record(job, task, &view, backup).await?;
-    // A disk may have been lost since the request. An interrupted commit must finish, and a lost session is retried.
+    // The VM may have lost a disk since the request. Skip this check if an interrupted commit must be
+    // finished, or if the node is disconnected, in which case the job is retried.
     if view.node_alive && !matches!(task.stage, Stage::Committing) {
         plasmavmc_vms::replication::check_dispensable(&view)?;
     }

@@ -1,8 +1,8 @@
-//! Restores: into a new VM, into an existing one, or into a temporary one for a boot test.
+//! Restores a backup into a new VM, an existing VM, or a temporary VM for a boot test.
 //!
-//! The request checks permissions and quotas, and in one transaction queues the job and holds the VM stopped. The job
-//! creates missing volumes, imports all disks at once, and releases the VM. Until that import commits, an existing VM
-//! keeps its disks and settings.
+//! The request handler checks permissions and quotas. In one transaction it then queues the job and puts a
+//! hold on the VM, which prevents it from being started. The job creates missing volumes, imports all disks
+//! atomically, and releases the hold. An existing VM keeps its disks and settings until that import commits.
 
 pub mod boot_test;
 pub mod clean_up;
@@ -30,6 +30,7 @@ use crate::catalog::{Catalog, Found};
 use crate::metadata::{Metadata, ROOT_FILE};
 use crate::{Backups, jobs, parse_name, precondition};
 
+/// Validates a restore request and queues its job.
 pub async fn request(
     app: &Backups,
     ctx: &OpContext,
@@ -91,7 +92,7 @@ pub struct Request<'a> {
     from_vm: Option<String>,
 }
 
-/// What the job will do, and what the caller should know about it.
+/// What the restore job will do, with warnings for the caller.
 struct Plan {
     purpose: Purpose,
     start: bool,
@@ -141,7 +142,7 @@ impl<'a> Request<'a> {
         Ok(())
     }
 
-    /// The response, the VM's hold, and the writes that queue the job.
+    /// Returns the response, the hold to put on the VM, and the writes that queue the job.
     fn queue(&self, plan: &Plan, vm: &VmRecord) -> Result<(BackupJob, Hold, WriteSet), ApiError> {
         let name = &vm.name;
         let task = RestoreTask {

@@ -1,4 +1,7 @@
-//! Plans a restore into a new VM. What protects the VM must exist or be replaced explicitly; the rest gives a warning.
+//! Plans a restore into a new VM.
+//!
+//! The VM's network and security groups protect it, so they must exist or be replaced explicitly. Anything
+//! else that cannot be restored causes only a warning.
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
@@ -40,7 +43,7 @@ impl Request<'_> {
         self.choose_security_groups(&mut config, options, &mut warnings)
             .await?;
         for nic in &mut config.nics {
-            // A generated MAC address cannot be requested; it comes back with the identity.
+            // A generated MAC address cannot be requested explicitly. It is restored as part of the identity.
             nic.mac
                 .take_if(|mac| options.new_identity || mac.parse().is_ok_and(MacAddress::is_reserved));
             nic.address.take_if(|_| options.new_identity);
@@ -75,7 +78,8 @@ impl Request<'_> {
         self.create(&config, &plan, None).await
     }
 
-    /// The VM of the backup, stopped, with an empty root disk instead of its image.
+    /// Returns the configuration of the backup's VM, stopped and with an empty root disk instead of its
+    /// image.
     pub(super) fn empty_vm(&self, name: &Name, class: Option<StorageClass>) -> Result<VmConfig, ApiError> {
         let mut config = self.config.clone();
         let boot_volume = self.metadata.volumes.iter().find(|volume| volume.boot);
@@ -93,7 +97,8 @@ impl Request<'_> {
         config.image = String::new();
         config.boot_volume = None;
         config.start = false;
-        // The guest sees the same hardware as before, whichever QEMU the node has.
+        // Pin the machine type, so that the guest sees the same hardware regardless of the node's QEMU
+        // version.
         if config.settings.machine_type.is_none() {
             config
                 .settings
@@ -101,9 +106,9 @@ impl Request<'_> {
                 .clone_from(&self.metadata.machine_type);
         }
         config.description.clone_from(&self.metadata.vm_description);
-        // The original may still have them.
+        // The original VM may still be using these devices.
         config.settings.devices.clear();
-        // The job sets it at the end, so that the VM of a failed restore can be deleted.
+        // The job turns protection on at the end, so that the VM of a failed restore can be deleted.
         config.settings.deletion_protection = false;
         Ok(config)
     }
@@ -190,7 +195,8 @@ impl Request<'_> {
         Ok(())
     }
 
-    /// Creates the VM, held, together with its job, on a node that can take its volumes and has `feature`.
+    /// Creates the VM with a hold and queues its job, in one transaction. The VM is placed on a node that can
+    /// take its volumes and has `feature`.
     pub(super) async fn create(
         &self,
         config: &VmConfig,
@@ -227,7 +233,7 @@ impl Request<'_> {
             identity: plan.identity.as_ref(),
             complete: Some(&complete),
         };
-        // The idempotency record is that of the restore, and `complete` writes it.
+        // The inner request has no idempotency key: `complete` writes the restore's own idempotency record.
         let unkeyed = Once::new(
             self.scope.store,
             None,

@@ -1,4 +1,5 @@
-//! The data volumes of a restore. Only a volume that is attached to the restored VM is ever overwritten.
+//! Plans, creates and removes the data volumes of a restore. Only a volume that is attached to the restored
+//! VM is ever overwritten.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +20,7 @@ use crate::jobs::attempt::Job;
 use crate::metadata::{SavedVolume, VOLUME_PREFIX};
 use crate::{parse_name, precondition};
 
-/// Names that are tried for a volume whose own is taken.
+/// Limit on the alternative names that are tried for a volume whose original name is taken.
 const MAX_NAME_ATTEMPTS: u32 = 100;
 
 pub(super) fn requested_class(options: &BackupRestore) -> Result<Option<StorageClass>, ApiError> {
@@ -45,7 +46,8 @@ pub(super) fn class_of(
 }
 
 impl Request<'_> {
-    /// Restores each volume into its counterpart among those `attached` to the VM, or else into a new one.
+    /// Plans where each data volume is restored: into the matching volume among those `attached` to the VM,
+    /// or else into a new volume.
     pub(super) async fn plan_volumes(
         &self,
         vm: &Name,
@@ -138,8 +140,9 @@ impl Request<'_> {
         Ok(planned)
     }
 
-    /// Puts the new local disks into the `requested` pool, or leaves them in their former pools if one node has room in those.
-    /// An existing VM has a `node`, and a new one a `config`.
+    /// Chooses storage pools for the new local disks: the `requested` pool, or else their original pools if
+    /// one node has capacity in all of them, or else the default pool. Pass `node` for an existing VM and
+    /// `config` for a new one.
     pub(super) async fn choose_pools(
         &self,
         requested: Option<&str>,
@@ -158,7 +161,7 @@ impl Request<'_> {
                 .await?
                 .is_some()
         {
-            // In a pool, it would be a volume with the VM's name.
+            // A root disk in a named pool is a volume with the VM's name, and that name is taken.
             config.pool = None;
             warnings.push(format!(
                 "the root disk is restored to the default pool, because the volume `{}` exists",
@@ -222,7 +225,7 @@ impl Request<'_> {
         let reserved: BTreeSet<&Name> = planned.iter().map(|volume| &volume.name).chain(root).collect();
         let prefixed = format!("{vm}-{wanted}");
         let numbered = (2..MAX_NAME_ATTEMPTS).map(|number| format!("{prefixed:.60}-{number}"));
-        // A boot test must not take a name that a real restore may need meanwhile.
+        // A boot test must not use the original name, which a real restore may need while the test runs.
         let own = (!super::boot_test::is_test_name(vm)).then(|| wanted.to_string());
         for name in own.into_iter().chain([prefixed.clone()]).chain(numbered) {
             if let Ok(name) = parse_name(&name)
@@ -258,13 +261,14 @@ impl Request<'_> {
     }
 }
 
-/// Creates a new volume attached to the job's VM, unless an earlier attempt has.
+/// Creates a new volume attached to the job's VM, unless an earlier attempt has already done so.
 pub(super) async fn create(
     job: &Job,
     planned: &RestoredVolume,
     serial: Option<String>,
 ) -> Result<(), ApiError> {
-    // The node's reports change the same records, and must not use up the job's attempts.
+    // The node's reports change the same records. Retry conflicts here, so that they do not use up the job's
+    // attempts.
     plasmavmc_store::retry("creating a restored volume", || {
         try_create(job, planned, serial.clone())
     })
@@ -312,7 +316,7 @@ async fn try_create(
         created_at_ms: now_ms(),
         operation: None,
     };
-    // The hold is this job's own.
+    // Ignore the hold, which belongs to this job.
     let unheld = VmRecord {
         hold: None,
         ..vm.clone()
@@ -346,7 +350,7 @@ async fn try_create(
     Ok(scope.store.change_volume(change).await?.then_some(()))
 }
 
-/// Takes the next step towards deleting a volume that the job created. Returns whether it is gone.
+/// Takes the next step towards deleting a volume that the job created. Returns whether nothing is left to do.
 pub(super) async fn remove(job: &Job, planned: &RestoredVolume) -> Result<bool, ApiError> {
     let scope = job.scope();
     let Some(before) = scope.store.volume(scope.project.id, planned.id).await? else {
@@ -355,7 +359,7 @@ pub(super) async fn remove(job: &Job, planned: &RestoredVolume) -> Result<bool, 
     let mut after = before.value.clone();
     let mut vm = None;
     match after.volume.vm() {
-        // Somebody has attached it elsewhere, and so taken it over.
+        // A user has attached the volume to another VM, so it must not be deleted.
         Some(holder) if Some(holder) != job.record.vm => return Ok(true),
         Some(holder) => {
             let view = scope.store.vm(scope.project.id, holder).await?;

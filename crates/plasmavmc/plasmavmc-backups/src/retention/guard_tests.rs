@@ -1,10 +1,11 @@
-//! The backups of a VM that retention keeps beyond its count.
+//! Tests for the VM backups that retention keeps in addition to those selected by the `--keep-*` options.
 
 use serde_json::json;
 
 use super::*;
 
-/// Words with a slash are files. `boots` and `fails` are results of a boot test.
+/// Builds a backup from a list of keywords. Words with a slash are file names; `boots` and `fails` set the
+/// boot test result.
 fn backup(words: &str, created_at_ms: i64) -> (Manifest, Metadata) {
     let files = words.split(' ').filter(|word| word.contains('/'));
     let files = files.map(|name| json!({"name": name, "size_bytes": 0, "stored_bytes": 0, "index": []}));

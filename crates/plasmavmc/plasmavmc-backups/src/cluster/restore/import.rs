@@ -1,4 +1,5 @@
-//! Imports the pending images and disks, each in a job. Whatever fails is retried until it is deleted.
+//! Imports the pending images and disks of a cluster restore, with one job per item. A failed import is
+//! retried until its VM or volume is deleted; damaged data is reported as not restored.
 
 use std::time::Duration;
 
@@ -28,7 +29,7 @@ use crate::{Backups, contended, describe, precondition, targets};
 
 const PACE: Duration = Duration::from_millis(500);
 
-/// Gives each pending item its job.
+/// Returns the task that queues a job for each pending item.
 pub fn task(app: &Backups) -> BackgroundTask {
     BackgroundTask::new("cluster restore", app.store().clone(), |store| {
         Box::pin(queue_jobs(store))
@@ -60,7 +61,7 @@ async fn queue_jobs(store: &Store) -> PassResult {
     Ok(Next::Idle)
 }
 
-/// The job of one item.
+/// Runs the job that restores item `id`.
 #[hearth_service::boxed]
 pub async fn run(app: &Backups, job: &Job, id: Uuid) -> Result<String, ApiError> {
     let store = app.store();
@@ -115,14 +116,16 @@ pub async fn run(app: &Backups, job: &Job, id: Uuid) -> Result<String, ApiError>
 struct Importer<'a> {
     app: &'a Backups,
     job: &'a Job,
-    /// The target and the backup.
+    /// The name of the target and the id of the backup.
     source: (&'a str, &'a str),
-    /// Chainfire was restored again since. A pending disk may have been imported and used after that backup, so it is left as it is.
+    /// Whether Chainfire was restored again after this cluster restore began. A disk that is recorded as
+    /// pending may then already have been imported and used, so it must not be overwritten.
     is_stale: bool,
     item: ItemRecord,
 }
 
 impl Importer<'_> {
+    /// Returns the write that stores `item`, guarded by the leader's term.
     fn change_to(&self, item: &ItemRecord) -> Result<WriteSet, ApiError> {
         Ok(WriteSet {
             guards: vec![self.job.leader.clone()],
@@ -156,7 +159,8 @@ impl Importer<'_> {
         self.commit(self.change_to(&item)?).await
     }
 
-    /// The change that ends the item. Its error then says what was lost.
+    /// Returns the write that marks the item as finished. The first entry of `not_restored` becomes its
+    /// error.
     fn done(&self, not_restored: impl IntoIterator<Item = String>) -> Result<WriteSet, ApiError> {
         let not_restored = Vec::from_iter(not_restored);
         let mut item = ItemRecord {
@@ -234,7 +238,8 @@ impl Importer<'_> {
         self.commit(self.done(lost)?).await
     }
 
-    /// Sends `files` and commits them. Returns what is lost if the backup is damaged.
+    /// Streams `files` into `import` and commits it. Returns a `not_restored` message if the backup is
+    /// damaged.
     async fn send(
         &mut self,
         mut import: Import,
@@ -269,7 +274,7 @@ impl Importer<'_> {
         )
     }
 
-    /// Returns what was not restored.
+    /// Imports the VM's disks. Returns a message if they were not restored.
     async fn import_vm(&mut self, view: &VmView, files: &[String]) -> Result<Option<String>, ApiError> {
         if self.is_stale {
             return Ok(Some(self.skipped()));
@@ -289,7 +294,7 @@ impl Importer<'_> {
         self.send(import, &source, files).await
     }
 
-    /// Returns what was not restored.
+    /// Imports a detached volume. Returns a message if its data was not restored.
     async fn import_volume(&mut self, record: &VolumeRecord) -> Result<Option<String>, ApiError> {
         if self.is_stale {
             return Ok(Some(self.skipped()));
@@ -313,6 +318,8 @@ impl Importer<'_> {
         self.send(import, &source, &[volume_file(record.id)]).await
     }
 
+    /// Imports a VM's disks. Then releases its hold and finishes the item in one transaction, so that a disk
+    /// is never imported again after the VM could have run.
     async fn vm(
         &mut self,
         project: ProjectId,
@@ -337,7 +344,7 @@ impl Importer<'_> {
         let mut released = if starts {
             DesiredState::power(&now.value, Desired::Running, false).of(&now.value)
         } else if self.is_stale {
-            // In the same generation, so that the record still catches up with its node.
+            // Keep the generation, so that the record can still catch up with the newer state on its node.
             now.value.clone()
         } else {
             DesiredState::now(&now.value).of(&now.value)

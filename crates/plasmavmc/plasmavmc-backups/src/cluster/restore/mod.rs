@@ -1,11 +1,13 @@
-//! PlasmaVMC's part of `hearth cluster restore`: the records are back, and every image and disk is gone.
+//! PlasmaVMC's part of `hearth cluster restore`. It starts when Chainfire's records have been restored, but
+//! the images and disks are still missing.
 //!
 //! ```text
 //!   handover file --before the server listens--> VMs held, volumes read-only, one record each     (prepare.rs)
 //!                 --as each node is up---------> data imported, VM released and started            (import.rs)
 //! ```
 //!
-//! No VM starts on an empty disk by itself: it is held until its data is back, or stopped and listed as not restored.
+//! A VM never starts by itself on an empty disk. It is either held until its data is imported, or stopped and
+//! listed as not restored.
 
 pub mod import;
 pub mod prepare;
@@ -25,14 +27,15 @@ pub use self::prepare::prepare;
 
 const KEY: &str = "/plasmavmc/v1/clusterrestore/info";
 const ITEMS: &str = "/plasmavmc/v1/clusterrestore/items/";
-/// The id of a hold that belongs to no job.
+/// The id of the holds that a cluster restore puts on VMs. Other holds have the id of their job.
 const HOLD: Uuid = Uuid::nil();
-/// The item that stands for all images.
+/// The id of the single item that covers all images.
 const IMAGES: Uuid = Uuid::nil();
-/// How the stored entries of `not_restored` begin if they are about users' data.
+/// Prefixes of the stored `not_restored` messages that report lost user data.
 const MISSING_DATA: [&str; 3] = ["the data of ", "the disks of ", "the keys of "];
 const OPERATOR: &str = "operator/root";
 
+/// The most recent cluster restore, and the backup that it reads from.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct RestoreRecord {
     version: u32,
@@ -42,12 +45,14 @@ struct RestoreRecord {
     not_restored: Vec<String>,
 }
 
+/// The progress of restoring one VM, one volume, or all images.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 struct ItemRecord {
     version: u32,
     id: Uuid,
     name: String,
     node: Option<String>,
+    /// The import that remains to be done. `None` once the item is finished.
     pending: Option<Work>,
     error: Option<String>,
     not_restored: Vec<String>,
@@ -92,7 +97,7 @@ pub(super) async fn is_pending(store: &Store, id: Uuid) -> Result<bool, ApiError
     Ok(item.is_some_and(|item| item.value.pending.is_some()))
 }
 
-/// The target and id of the backup that something is still to be restored from.
+/// Returns the target and id of the backup being restored, as long as any item is pending.
 pub(super) async fn needed_backup(store: &Store) -> Result<Option<(Name, String)>, ApiError> {
     let Some(restore) = store.get::<RestoreRecord>(KEY).await? else {
         return Ok(None);
@@ -101,7 +106,8 @@ pub(super) async fn needed_backup(store: &Store) -> Result<Option<(Name, String)
     Ok(is_needed.then_some((restore.value.target, restore.value.backup)))
 }
 
-/// A backup of a VM that still waits for its disks would be empty, and would displace good ones.
+/// Fails if the VM is still waiting for its disks. Its backup would be empty, and retention would delete good
+/// backups in its favour.
 pub(crate) fn check_has_disks(vm: &VmRecord) -> Result<(), ApiError> {
     match &vm.hold {
         Some(hold) if hold.id == HOLD => Err(precondition(format!("the VM is {}", hold.reason))),
@@ -111,7 +117,8 @@ pub(crate) fn check_has_disks(vm: &VmRecord) -> Result<(), ApiError> {
 
 #[hearth_service::boxed]
 pub async fn get(app: &Backups, ctx: &OpContext) -> Result<ClusterRestore, ApiError> {
-    // `hearth cluster restore` follows the progress before anybody has signed in.
+    // `hearth cluster restore` polls the progress with the operator certificate, before any user has signed
+    // in.
     if ctx.actor().workload().is_none() || ctx.actor().name() != OPERATOR {
         app.in_cluster(ctx, super::api::LIST)?;
     }

@@ -1,5 +1,7 @@
-//! Adapts the restored records to a cluster whose nodes are empty. It runs before any agent can connect, and is repeated
-//! after a crash: a VM or volume that has its item record is done.
+//! Adapts the restored records to a cluster whose nodes are empty.
+//!
+//! This runs before any agent can connect. After a crash it runs again, and skips each VM and volume that
+//! already has an item record, because that record is written in the same transaction as the changes.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -30,7 +32,8 @@ use crate::{Repositories, contended, parse_name, precondition, targets};
 const MIB: u64 = 1 << 20;
 const INTERRUPTED: &str = "interrupted by a cluster restore";
 
-/// Does nothing unless `hearth cluster restore` has left its handover in `data_dir`.
+/// Prepares the restore that `hearth cluster restore` has described in a handover file in `data_dir`. Does
+/// nothing if there is no such file. The file is renamed only once everything is prepared.
 #[hearth_service::boxed]
 pub async fn prepare(store: &Store, repositories: &Repositories, data_dir: &Path) -> Result<(), ApiError> {
     let path = data_dir.join(HANDOVER_FILE);
@@ -64,6 +67,7 @@ pub async fn prepare(store: &Store, repositories: &Repositories, data_dir: &Path
 struct Restore<'a> {
     store: &'a Store,
     handover: Handover,
+    /// The node that takes over the VMs and volumes of all other nodes, if any.
     move_to: Option<Name>,
 }
 
@@ -101,7 +105,8 @@ impl Restore<'_> {
             .await?
             .is_none_or(|known| known.value.id != self.handover.id)
         {
-            // Notes this restore of Chainfire first, so that the record below does not count as part of the backup.
+            // Record this restore of Chainfire first, so that the record below is not taken for part of the
+            // backup.
             store.cluster(None).await?;
             let target = targets::relocate(store, repositories, HANDOVER_FILE, &self.handover.target).await?;
             let record = RestoreRecord {
@@ -134,7 +139,8 @@ impl Restore<'_> {
             }
         }
         for node in store.nodes().await? {
-            // An empty node has nothing to report, so addresses need not be held back for it.
+            // Mark the node as having reported. It is empty, so no addresses need to be reserved for VMs that
+            // it might report.
             store.cluster(Some(&node.name)).await?;
             self.forget_addresses(&node.name, node.info.value.clone()).await?;
             if self.move_to.as_ref().is_some_and(|own| *own != node.name) {
@@ -148,9 +154,10 @@ impl Restore<'_> {
         Ok(())
     }
 
-    /// The original may still run at these addresses. The node that replaces it reports its own.
+    /// Clears a node's network addresses, because the original node may still be running at them. Its
+    /// replacement reports its own.
     async fn forget_addresses(&self, node: &Name, mut info: NodeRecord) -> Result<(), ApiError> {
-        // Not `None`, which stands for an agent that needs multicast.
+        // `None` would denote an agent that needs multicast.
         info.network = Some(NodeNetwork::default());
         self.write(vec![
             encode(&keys::node_info(node), &info)?,
@@ -160,7 +167,7 @@ impl Restore<'_> {
         .await
     }
 
-    /// Ends what was running when the backup was taken, which includes that backup itself.
+    /// Ends the jobs that were running when the backup was taken, including the job of that backup itself.
     async fn end_jobs(&self) -> Result<(), ApiError> {
         for job in self.store.jobs(None).await?.all {
             self.write(stopping(&job, Err(INTERRUPTED.to_owned()))?.writes)
@@ -179,11 +186,13 @@ impl Restore<'_> {
         .map(drop)
     }
 
+    /// Whether volumes of this class still have their data, and must not be overwritten.
     const fn has_survived(&self, class: StorageClass) -> bool {
         class.is_shared() && self.handover.keep_shared_volumes
     }
 
-    /// A volume may have grown between the copy of its record and that of its data.
+    /// Returns a volume size that fits its file in the backup. The volume may have grown between the copy of
+    /// its record and the copy of its data.
     fn fitting_size(&self, file: &str, size_bytes: u64) -> u64 {
         size_bytes.max(self.handover.files.get(file).map_or(0, |size| size / MIB * MIB))
     }
@@ -223,7 +232,7 @@ impl Restore<'_> {
                     volume: record.id,
                     read_only: volume.frozen,
                 });
-                // Nobody may write to it before its data is back.
+                // Keep the volume read-only until its data has been imported.
                 volume.frozen = true;
                 volume.trouble = Some("waiting for its data from the cluster backup".to_owned());
             }
@@ -247,7 +256,8 @@ impl Restore<'_> {
         self.write(writes).await
     }
 
-    /// The VM's files that the backup has, and whether it lacks one of its disks.
+    /// Returns the VM's files that are in the backup, and whether any disk that must be restored is missing
+    /// from it.
     fn files_of(&self, vm: &VmRecord) -> (Vec<String>, bool) {
         let root = vm.boot_volume().is_none().then(|| item_file(vm, &Item::Root));
         let volumes = vm
@@ -345,12 +355,14 @@ impl Restore<'_> {
             .ok_or_else(contended)
     }
 
-    /// Whether the nodes lack the original ones' storage pools and replicas.
+    /// Whether the restore runs on other hardware, which lacks the original nodes' storage pools and
+    /// replicas.
     const fn is_on_other_hardware(&self) -> bool {
         self.move_to.is_some() || self.handover.drill_node.is_some()
     }
 
-    /// Gives up a migration, and moves the VM if one node takes over all. The sweep frees its old claims.
+    /// Adapts the VM's placement: abandons a migration, resets replication, and moves the VM if one node
+    /// takes over all VMs. The background sweep frees the VM's claims on its former nodes.
     async fn place(&self, before: &VmRecord, vm: &mut VmRecord) -> Result<WriteSet, ApiError> {
         let mut write_set = WriteSet::default();
         let mut left = vec![before.placed.node.clone()];
@@ -361,7 +373,8 @@ impl Restore<'_> {
                 vm.ha = false;
             }
         }
-        // The address and the last run are the original's. The replacement of the replica's node reports its own.
+        // The replica's address and last run belong to the original cluster. The replacement of the replica's
+        // node reports its own.
         if let Some(replication) = &mut vm.disks.replication {
             **replication = Replication {
                 id: replication.id.clone(),
@@ -374,7 +387,8 @@ impl Restore<'_> {
             left.push(migration.to);
         }
         if let Some(own) = self.move_to.as_ref().filter(|own| **own != before.placed.node) {
-            (vm.placed.node, vm.placed.epoch) = (own.clone(), vm.next_epoch());
+            vm.placed.node = own.clone();
+            vm.placed.epoch = vm.next_epoch();
             let basis = self.store.basis(vm.project_id, &vm.groups).await?;
             let claim = vm.claim();
             write_set = write_set.and(regrouped(before, &basis, own)?).and(
@@ -390,7 +404,8 @@ impl Restore<'_> {
         Ok(write_set)
     }
 
-    /// Their next run would back up an empty disk, and their retention would then delete the backups that can restore it.
+    /// Disables the project's backup schedules. Their next run would back up an empty disk, and retention
+    /// would then delete the backups that can restore it.
     async fn disable_schedules(
         &self,
         project: ProjectId,
