@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 
 use super::error::NetError;
 
-/// Reads a file, if it exists. One without the field `version` has version 1.
+/// Reads a file, or returns `None` if it does not exist. A file without a `version` field has version 1.
 pub(super) fn read<T: DeserializeOwned>(path: &Path, format: Format) -> Result<Option<T>, NetError> {
     let read = || {
         let fields: serde_json::Value = serde_json::from_slice(&fs::read(path)?)?;
@@ -28,7 +28,7 @@ pub(super) fn read<T: DeserializeOwned>(path: &Path, format: Format) -> Result<O
     }
 }
 
-/// Replaces a file durably, or removes it.
+/// Durably replaces a file with `value`, or removes the file if `value` is `None`.
 pub(super) fn write<T: Serialize>(path: &Path, value: Option<&T>) -> Result<(), NetError> {
     let written = match value {
         Some(value) => serde_json::to_vec(value)

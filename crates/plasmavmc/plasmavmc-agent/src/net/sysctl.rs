@@ -1,17 +1,18 @@
-//! Kernel settings below `/proc/sys`.
+//! Reads and writes kernel parameters under `/proc/sys`.
 
 use std::io;
 use std::path::Path;
 
 use super::error::NetError;
 
-/// A kernel parameter, if it exists.
+/// Returns the value of a kernel parameter, or `None` if it cannot be read.
 pub(super) fn read_sysctl(path: &str) -> Option<String> {
     let text = std::fs::read_to_string(Path::new("/proc/sys").join(path)).ok()?;
     Some(text.trim().to_owned())
 }
 
-/// Sets a kernel parameter unless it already has the value, so that a read-only `/proc/sys` is enough where it does.
+/// Sets a kernel parameter. The write is skipped if the parameter already has the value, so that this also
+/// succeeds with a read-only `/proc/sys`.
 pub(super) fn write_sysctl(path: &str, value: &str) -> Result<(), NetError> {
     if read_sysctl(path).is_some_and(|current| current == value) {
         return Ok(());

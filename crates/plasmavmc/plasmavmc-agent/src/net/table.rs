@@ -1,8 +1,9 @@
-//! The node's nftables tables: `inet` for what guests send and receive, `arp` for what they say of themselves.
+//! The node's nftables tables: `inet` filters the guests' IP traffic, and `arp` filters their ARP packets.
 //!
-//! They are made of parts with a text each. What differs from the text that was written last is written, in one
-//! transaction; the rest is not touched, and neither are conversations under way, nor the counters. A part that an earlier
-//! agent has left is kept until its guest is known to this one.
+//! The tables consist of [`Part`]s, each with its own rule text. An update writes, in one transaction, only
+//! the parts whose text has changed. Other parts and counters are not touched, and open connections are not
+//! interrupted. Parts inherited from a previous agent process stay in place until this process has taken over
+//! or removed their guests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -21,47 +22,50 @@ use super::own::RETURNS;
 use super::rules::{GuestRules, PLACES, REASONS};
 
 const LIMIT: Duration = Duration::from_secs(30);
-/// The table by which `events` recognizes an agent's transactions.
+/// Name of the table that every transaction of an agent adds and deletes, so that `events` can recognize
+/// these transactions.
 pub(super) const MARKER: &str = "hearth.transaction";
 
-/// Something in the tables. In this order they can be made, and in the opposite one removed: what comes later refers to
-/// what comes earlier.
+/// An independently updated part of the tables.
+///
+/// Later variants refer to earlier ones, so parts are created in sort order and removed in reverse order.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Part {
     /// The IPv4 addresses of a security group's members.
     Members(String),
-    /// Their IPv6 addresses.
+    /// The IPv6 addresses of a security group's members.
     Members6(String),
-    /// What may begin a conversation with a member of a security group.
+    /// The rules for connections to a security group's members.
     Ingress(String),
-    /// What a member may begin.
+    /// The rules for connections from a security group's members.
     Egress(String),
-    /// The rules for the peer `outside`, by the name of the group's ingress or egress chain.
+    /// The rules for the peer `outside`, identified by the name of the group's ingress or egress chain.
     Outside(String),
-    /// A guest, by its tap.
+    /// A guest's chains and counters, identified by its tap device.
     Guest(String),
-    /// The way to a network's guests on other machines, by its device.
+    /// The chains of the tunnel to a network's guests on other nodes, identified by the tunnel device.
     Tunnel(String),
-    /// The link that joins the machines, by its device: tunnels come by no other one.
+    /// A device that connects the nodes. Tunnel packets that arrive on any other device are dropped.
     Link(String),
 }
 
-/// Packets dropped, by tap and reason.
+/// Counts of dropped packets, by tap and reason.
 pub(super) type Drops = BTreeMap<String, BTreeMap<&'static str, u64>>;
 
-/// The tables of one node, as far as they are known.
+/// The agent's record of what the node's tables contain.
 #[derive(Debug)]
 pub(super) struct Table {
     name: String,
-    /// Text of each part as it was written; none: an earlier agent wrote it.
+    /// The text that was last written for each part. `None` marks a part inherited from a previous agent
+    /// process.
     written: BTreeMap<Part, Option<String>>,
-    /// The base chains stand.
+    /// Whether this process has created the base chains.
     founded: bool,
-    /// What stands there is not known any more.
+    /// Whether the kernel's rules may differ from `written`, so that the next update must rewrite everything.
     lost: bool,
 }
 
-/// The maps by which packets of a tunnel are found.
+/// Family and name of the verdict maps that dispatch packets to a tunnel's chains.
 const TUNNEL_MAPS: [(&str, &str); 4] = [
     ("inet", "speaks"),
     ("inet", "answers"),
@@ -69,12 +73,12 @@ const TUNNEL_MAPS: [(&str, &str); 4] = [
     ("arp", "speaks"),
 ];
 
-/// The name of a node's tables.
+/// Returns the name of a node's tables.
 pub(super) fn name_of(node: &str) -> String {
     format!("hearth_{}", node.replace('-', "_"))
 }
 
-/// The text of a guest's part.
+/// Returns the rule text of a guest's part.
 pub(super) fn guest_text(
     table: &str,
     guest: &GuestRules,
@@ -103,13 +107,13 @@ pub(super) fn guest_text(
     )
 }
 
-/// The maps that lead to guests' chains.
+/// Returns the names of the verdict maps that dispatch packets to the guests' chains.
 fn maps() -> BTreeSet<&'static str> {
     PLACES.iter().map(|place| place.map).collect()
 }
 
 impl Part {
-    /// The chains that are filled anew with it.
+    /// Returns the family and name of each chain that is flushed and refilled when this part is written.
     fn chains(&self) -> Vec<(&'static str, String)> {
         match self {
             Self::Members(_) | Self::Members6(_) => Vec::new(),
@@ -133,6 +137,7 @@ impl Part {
         }
     }
 
+    /// Returns the nft commands that create this part, or replace its contents with `text`.
     pub(super) fn write(&self, table: &str, text: &str) -> String {
         let mut script = String::new();
         for (family, chain) in self.chains() {
@@ -168,6 +173,7 @@ impl Part {
         script
     }
 
+    /// Returns the nft commands that remove this part.
     fn remove(&self, table: &str) -> String {
         let mut script = String::new();
         match self {
@@ -191,7 +197,8 @@ impl Part {
                 return format!("delete element inet {table} links {{ \"{device}\" }}\n");
             }
         }
-        // Each is added first, because an older agent has made fewer chains and counters.
+        // Add each object before deleting it: an older agent version created fewer chains and counters, and
+        // deleting a missing object would fail the transaction.
         for (family, chain) in self.chains() {
             script.push_str(&format!(
                 "add chain {family} {table} {chain}\ndelete chain {family} {table} {chain}\n"
@@ -208,7 +215,7 @@ impl Part {
     }
 }
 
-/// The base chains and the maps by which they find guests.
+/// Returns the nft commands that create the base chains and the maps that dispatch to the guests' chains.
 fn foundation(table: &str) -> String {
     let mut script = format!("add table inet {table}\nadd table arp {table}\n");
     let mut chain = |family: &str, name: &str, hook: &str, device: &str, map: &str| {
@@ -239,7 +246,7 @@ fn foundation(table: &str) -> String {
         )
 }
 
-/// Removes the tables, whether or not they are there.
+/// Returns nft commands that remove the tables, and succeed even if the tables do not exist.
 pub(super) fn removal(table: &str) -> String {
     ["inet", "arp"]
         .map(|family| format!("add table {family} {table}\ndelete table {family} {table}\n"))
@@ -247,7 +254,7 @@ pub(super) fn removal(table: &str) -> String {
 }
 
 impl Table {
-    /// Looks at what an earlier agent has left of the tables.
+    /// Loads the list of parts that a previous agent process left in the kernel.
     pub(super) async fn open(name: String) -> Result<Self, NetError> {
         let mut table = Self {
             written: BTreeMap::new(),
@@ -262,7 +269,7 @@ impl Table {
                 .map(|part| (part, None))
                 .collect();
             if table.written.is_empty() {
-                // Nothing in there is known: it is of a version that had other chains.
+                // No part was recognized, so the table is from an agent version with different chains.
                 apply(&removal(&table.name)).await?;
             }
         }
@@ -273,7 +280,8 @@ impl Table {
         &self.name
     }
 
-    /// Taps that an earlier agent has left rules for, and that nobody has spoken of since.
+    /// Returns the taps whose rules were inherited from a previous agent process and have been neither
+    /// replaced nor marked for removal.
     pub(super) fn strangers(&self) -> Vec<String> {
         let left = self.written.iter().filter(|(_, text)| text.is_none());
         left.filter_map(|(part, _)| match part {
@@ -283,7 +291,7 @@ impl Table {
         .collect()
     }
 
-    /// The taps that have rules.
+    /// Returns the taps that have rules.
     pub(super) fn taps(&self) -> BTreeSet<String> {
         let taps = self.written.keys().filter_map(|part| match part {
             Part::Guest(tap) => Some(tap.clone()),
@@ -292,19 +300,20 @@ impl Table {
         taps.collect()
     }
 
-    /// The guest of a tap is gone: if an earlier agent has left rules for it, they go with the next change.
+    /// Records that a tap's guest no longer exists, so that the next update also removes inherited rules for
+    /// the tap.
     pub(super) fn forget(&mut self, tap: &str) {
         if let Some(text) = self.written.get_mut(&Part::Guest(tap.to_owned())) {
             text.get_or_insert_default();
         }
     }
 
-    /// Somebody has removed rules: the next change writes all of them.
+    /// Records that another program has removed rules, so that the next update rewrites everything.
     pub(super) fn lost(&mut self) {
         self.lost = true;
     }
 
-    /// Makes the tables what is wanted; all of it or nothing.
+    /// Atomically updates the tables to contain the given parts.
     pub(super) async fn set(&mut self, wanted: BTreeMap<Part, String>) -> Result<(), NetError> {
         let wanted: BTreeMap<Part, Option<String>> = wanted
             .into_iter()
@@ -319,7 +328,7 @@ impl Table {
             return Ok(());
         }
         if let Err(error) = apply(&script).await {
-            // Somebody may have flushed the machine's rules: then all of it is written anew.
+            // Another program may have flushed the host's ruleset, so retry with a full rewrite.
             tracing::warn!(error = %chain(&error), "the guests' rules could not be changed; writing them anew");
             return self.rewrite(wanted).await;
         }
@@ -328,7 +337,8 @@ impl Table {
         Ok(())
     }
 
-    /// Writes everything, whatever is there.
+    /// Replaces the tables entirely, whatever they contain. After a failure, the next update is a rewrite
+    /// too.
     async fn rewrite(&mut self, wanted: BTreeMap<Part, Option<String>>) -> Result<(), NetError> {
         self.lost = true;
         self.written.clear();
@@ -340,8 +350,9 @@ impl Table {
         Ok(())
     }
 
-    /// With what an earlier agent has left for guests that this one does not know yet. Their chains may refer to any of
-    /// the groups.
+    /// Adds the parts of inherited guests that this process has not taken over yet. While such a guest
+    /// exists, all existing non-guest parts are retained too, because its chains may refer to any security
+    /// group.
     fn with_strangers(&self, mut wanted: BTreeMap<Part, Option<String>>) -> BTreeMap<Part, Option<String>> {
         let guest = |part: &Part| matches!(part, Part::Guest(_));
         let strangers = self
@@ -358,6 +369,7 @@ impl Table {
         wanted
     }
 
+    /// Returns the nft commands that change the tables from their recorded state to `next`.
     fn script(&self, next: &BTreeMap<Part, Option<String>>) -> String {
         if next.is_empty() {
             return if self.written.is_empty() {
@@ -383,18 +395,21 @@ impl Table {
         script
     }
 
-    /// Whether it has anything in it.
+    /// Whether the tables contain any part.
     pub(super) fn is_used(&self) -> bool {
         !self.written.is_empty()
     }
 
-    /// Packets dropped so far, by tap and reason. `None`: somebody has removed rules of guests. `recent` are counters that were
-    /// just read; they are read again if a guest is missing in them.
+    /// Returns the counts of dropped packets, or `None` if another program has removed a guest's rules.
+    ///
+    /// `recent` holds counters that the caller has just read. They are read again if a guest is missing from
+    /// them.
     pub(super) async fn drops(&self, recent: Option<Drops>) -> Result<Option<Drops>, NetError> {
         if !self.is_used() {
             return Ok(Some(Drops::new()));
         }
-        // One counter of each table. The rules of an older agent lack some of the others.
+        // Check only one counter in each table, because the rules of an older agent version lack some of the
+        // others.
         let is_whole = |drops: &Drops| {
             self.written.keys().all(|part| match part {
                 Part::Guest(tap) => drops
@@ -410,7 +425,7 @@ impl Table {
     }
 }
 
-/// Reads the counters of the tables `table`.
+/// Reads the drop counters of the tables named `table`.
 pub(super) async fn counters(table: &str) -> Result<Drops, NetError> {
     let listed = run(&["-j", "list", "counters"], "").await?;
     let listed: Value = serde_json::from_slice(&listed.stdout)
@@ -428,6 +443,7 @@ pub(super) async fn counters(table: &str) -> Result<Drops, NetError> {
     Ok(drops)
 }
 
+/// Iterates over the objects of one kind in the JSON output of `nft`.
 pub(super) fn objects<'a>(listed: &'a Value, kind: &'a str) -> impl Iterator<Item = &'a Value> {
     let all = listed.get("nftables").and_then(Value::as_array);
     all.into_iter()
@@ -435,11 +451,12 @@ pub(super) fn objects<'a>(listed: &'a Value, kind: &'a str) -> impl Iterator<Ite
         .filter_map(move |object| object.get(kind))
 }
 
+/// Returns a string field of a JSON object, or an empty string if it is missing.
 pub(super) fn text<'a>(object: &'a Value, key: &str) -> &'a str {
     object.get(key).and_then(Value::as_str).unwrap_or_default()
 }
 
-/// The parts that a listing of the table `inet` has, by the names of their chains and sets.
+/// Identifies the parts in a JSON listing of the `inet` table by the names of their chains and sets.
 fn parts_in(listing: &[u8]) -> BTreeSet<Part> {
     let Ok(listed) = serde_json::from_slice::<Value>(listing) else {
         return BTreeSet::new();
@@ -464,12 +481,12 @@ fn parts_in(listing: &[u8]) -> BTreeSet<Part> {
     chains.chain(sets).collect()
 }
 
-/// A script that does not count as another program's change.
+/// Prefixes a script with [`MARKER`], so that it is not mistaken for another program's change.
 pub(super) fn marked(script: &str) -> String {
     format!("add table inet {MARKER}\ndelete table inet {MARKER}\n{script}")
 }
 
-/// The family and name of each table of the host.
+/// Returns the family and name of each table on the host.
 pub(super) async fn list() -> Result<Vec<(String, String)>, NetError> {
     let listed = super::ip::run("nft list tables", "").await?;
     let tables = listed
@@ -480,7 +497,7 @@ pub(super) async fn list() -> Result<Vec<(String, String)>, NetError> {
         .collect())
 }
 
-/// Runs a script; all of it or nothing.
+/// Runs an nft script as one atomic transaction.
 pub(super) async fn apply(script: &str) -> Result<(), NetError> {
     let output = run(&["-f", "-"], &marked(script)).await?;
     if output.status.success() {
@@ -492,6 +509,7 @@ pub(super) async fn apply(script: &str) -> Result<(), NetError> {
     ))
 }
 
+/// Runs `nft` with `input` on its standard input. The caller must check the exit status.
 pub(super) async fn run(arguments: &[&str], input: &str) -> Result<Output, NetError> {
     let io = |action| move |source: io::Error| NetError::Io { action, source };
     let mut child = Command::new("nft")

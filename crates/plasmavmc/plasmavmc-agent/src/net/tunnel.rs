@@ -1,7 +1,10 @@
-//! Networks across machines: each is a VXLAN (RFC 7348). On it each machine answers for its own guests (proxy ARP), as it does on
-//! the cluster link for the shared network while that is not tunneled.
+//! Tunnels that extend guest networks across nodes, with one VXLAN (RFC 7348) for each network.
 //!
-//! VXLAN authenticates nobody. Unless the overlay is encrypted, any host that can forge a node's address can speak as any guest.
+//! On a tunnel, each node answers ARP requests for its own guests (proxy ARP). It does the same on the
+//! cluster link for the shared network while that network is not tunneled.
+//!
+//! VXLAN has no authentication. Unless the overlay is encrypted, any host that can forge a node's address can
+//! impersonate any guest.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -20,13 +23,14 @@ use super::layout::{self, Subnet, TUNNEL_PREFIX, mark, tunnel_device};
 use super::overlay::Transport;
 use super::sysctl::write_sysctl;
 
-/// The tunnels of one machine.
+/// The tunnel devices of this node.
 #[derive(Debug)]
 pub(super) struct Tunnels {
     netlink: Handle,
     link: Link,
     transport: Transport,
-    /// Those that are there; `None`: an earlier agent may have left some.
+    /// The existing tunnels by network number, with their subnet once this process has fully configured them.
+    /// `None` until the devices left by a previous agent process have been listed.
     made: Option<BTreeMap<u16, Option<Subnet>>>,
 }
 
@@ -40,7 +44,8 @@ fn failed(action: &'static str) -> impl FnOnce(rtnetlink::Error) -> NetError {
 fn settings(network: u16) -> Vec<(String, &'static str)> {
     let name = tunnel_device(network);
     let mut settings = lan::settings(&name);
-    // The sender is looked up in the network's table: another network may have the same address.
+    // Validate the source address in this network's routing table, because another network may use the same
+    // address.
     settings.push((format!("net/ipv4/conf/{name}/src_valid_mark"), "1"));
     if network == 0 {
         // Hosts and floating IPs reach guests through it, and replies take another route.
@@ -73,7 +78,7 @@ impl Tunnels {
         self.link.device(network)
     }
 
-    /// What [`Self::set`] has established.
+    /// Returns the kernel state that [`Self::set`] has established.
     pub(super) fn facts(&self) -> Vec<Fact> {
         let mut facts = Vec::new();
         for (&network, subnet) in self.made.iter().flatten() {
@@ -100,7 +105,8 @@ impl Tunnels {
         facts
     }
 
-    /// Makes the tunnels those of these networks. Others stay when `keep` says that somebody may still need them.
+    /// Creates or updates the tunnels of the given networks, and deletes all others unless `keep` is set. The
+    /// caller sets it while inherited guests may still need them.
     pub(super) async fn set(&mut self, wanted: &BTreeMap<u16, Subnet>, keep: bool) -> Result<(), NetError> {
         let mut made = match self.made.take() {
             Some(made) => made,
@@ -139,7 +145,7 @@ impl Tunnels {
         Ok(())
     }
 
-    /// The devices that are there.
+    /// Lists the networks that have a tunnel device in the kernel.
     async fn left(&self) -> Result<BTreeMap<u16, Option<Subnet>>, NetError> {
         let links = self.netlink.link().get().execute();
         let links: Vec<_> = links.try_collect().await.map_err(failed("list the devices"))?;
@@ -165,7 +171,7 @@ impl Tunnels {
         let up = self.netlink.link().set(up).execute().await;
         up.map_err(failed("bring up the tunnel of a network"))?;
         if self.link.address.is_ipv4() {
-            // Questions must come from an address that the other machines do not have themselves.
+            // ARP requests need a source address that the other nodes do not have themselves.
             let address = self.netlink.address().add(index, self.link.address, 32).replace();
             let added = address.execute().await;
             added.map_err(failed("assign an address to the tunnel of a network"))?;
@@ -185,7 +191,8 @@ impl Tunnels {
     }
 }
 
-/// What the rules say of a tunnel: what comes out of it is the network's, and this machine is not spoken to through it.
+/// Returns the nftables rules of a tunnel. They assign its packets to the network's mark and conntrack zone,
+/// and keep them from reaching this node's own services.
 pub(super) fn text(table: &str, device: &str, network: u16) -> String {
     let mark = mark(network);
     format!(

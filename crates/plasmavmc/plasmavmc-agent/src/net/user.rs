@@ -1,4 +1,5 @@
-//! QEMU's user network: TCP ports of the VM's own loopback address lead to ports of the guest.
+//! QEMU user-mode networking: each VM has its own loopback address, whose TCP ports are forwarded to the
+//! guest.
 
 use std::net::{SocketAddrV4, TcpListener};
 use std::path::{Path, PathBuf};
@@ -9,11 +10,11 @@ use super::error::NetError;
 use super::guest::{Attachment, Guest, Syntax};
 use super::seed;
 
-/// Added to a port that cannot be had (22 where this machine's own SSH server has it on every
-/// address, or where ports below 1024 take a privilege).
+/// Offset added to a host port that cannot be bound: for example 22, if the host's SSH server listens on
+/// every address or ports below 1024 need a privilege.
 const SHIFT: u16 = 10_000;
 
-/// Settings of the mode; it keeps no state but the seed drives.
+/// The settings of user-mode networking. Its only state is the seed drives.
 #[derive(Debug)]
 pub(crate) struct UserNetwork {
     seeds: PathBuf,
@@ -42,7 +43,8 @@ impl UserNetwork {
             );
             return Err(NetError::Invalid(text));
         }
-        // A running guest has its forwards and its drive; a look at its ports would find them taken.
+        // A running guest already has its port forwards and seed drive, so probing its ports would find them
+        // in use.
         let forwards = if running || is_routed {
             Vec::new()
         } else {

@@ -1,7 +1,7 @@
 //! The WireGuard device through which tunnels run when the overlay is encrypted.
 //!
-//! The private key is created on the node, and only `wg` ever reads it. Inside, nodes have IPv6 addresses that follow from their
-//! names, so that no route of the host is affected.
+//! The private key is created on the node, and is only ever passed to `wg`. Inside WireGuard, each node has
+//! an IPv6 address derived from its name, so no route of the host is affected.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::Path;
@@ -18,12 +18,12 @@ const KEY_FILE: &str = "wireguard.key";
 /// A unique local /64 (RFC 4193).
 const PREFIX: u128 = 0xfd48_4848_4848_4848 << 64;
 
-/// A node's address inside WireGuard.
+/// Returns a node's address inside WireGuard.
 pub(super) fn address(node: &str) -> Ipv6Addr {
     Ipv6Addr::from_bits(PREFIX | u128::from(u64::from_be_bytes(ip::digest(node))))
 }
 
-/// The bytes that WireGuard adds to a packet between such addresses.
+/// Returns the bytes that WireGuard adds to a packet, which depend on the address family of the underlay.
 pub(super) const fn overhead(underlay: IpAddr) -> u32 {
     if underlay.is_ipv4() { 60 } else { 80 }
 }
@@ -41,7 +41,7 @@ pub(super) async fn require_kernel() -> Result<(), NetError> {
     ip::delete(&[DEVICE]).await
 }
 
-/// The node's public key. Creates the private one if there is none.
+/// Returns the node's public key, first creating the private key if there is none.
 pub(super) async fn public_key(data_dir: &Path) -> Result<String, NetError> {
     let path = data_dir.join(KEY_FILE);
     if !path.exists() {
@@ -65,7 +65,7 @@ fn private_key(data_dir: &Path) -> Result<String, NetError> {
     })
 }
 
-/// A peer's section of the configuration. `None`: it has no valid key or address.
+/// Returns a peer's section of the `wg` configuration, or `None` if its key or address is invalid.
 fn section(peer: &OverlayPeer) -> Option<String> {
     let key = peer.public_key.strip_suffix('=')?;
     let is_base64 = |c: char| c.is_ascii_alphanumeric() || c == '+' || c == '/';
@@ -78,7 +78,7 @@ fn section(peer: &OverlayPeer) -> Option<String> {
     is_key.then(|| format!("[Peer]\nPublicKey = {key}=\nEndpoint = {endpoint}\nAllowedIPs = {inside}/128\n"))
 }
 
-/// Makes the device reach exactly these peers, without interrupting those that it has.
+/// Configures the device with exactly these peers, without interrupting the sessions of existing ones.
 pub(super) async fn configure(
     node: &str,
     data_dir: &Path,
@@ -95,7 +95,8 @@ pub(super) async fn configure(
         "[Interface]\nPrivateKey = {}\nListenPort = {WIREGUARD_PORT}\n{peers}",
         key.trim()
     );
-    // `wg` quotes what it cannot parse, and errors are reported to the control plane.
+    // Redact the private key: `wg` quotes input that it cannot parse, and errors are reported to the control
+    // plane.
     let synced = ip::run(&format!("wg syncconf {DEVICE} /dev/stdin"), &config).await;
     synced.map_err(|error| NetError::Host(error.to_string().replace(key.trim(), "KEY")))?;
     write_sysctl(&format!("net/ipv6/conf/{DEVICE}/disable_ipv6"), "0")?;

@@ -1,4 +1,5 @@
-//! Makes room for a new copy of a volume, fills it from a disk of this node, and discards a copy that is left over.
+//! Prepares the location of a new copy of a volume, fills it from a disk on this node, and discards obsolete
+//! copies.
 
 use std::path::Path;
 
@@ -20,7 +21,7 @@ use crate::node::Node;
 use crate::trash::{self, Disposal};
 use crate::volumes::{INCOMING, Ready, VolumeError};
 
-/// The RBD snapshot that an image is read from.
+/// Name of the temporary RBD snapshot from which an image is exported.
 const SNAPSHOT: &str = "move";
 
 pub(super) fn volume(copy: &VolumeCopy) -> Volume {
@@ -42,6 +43,8 @@ pub(crate) fn layered(disk: &VolumeDisk) -> LayeredDisk {
     }
 }
 
+/// Carries out a discard order under the volume's lock. The copy is moved to the trash if the order names a
+/// trash item, and destroyed otherwise.
 pub(super) async fn discard(node: &Node, order: &DiscardCopy) -> Result<(), VolumeError> {
     let Some(copy) = &order.copy else { return Ok(()) };
     let _lock = node.storage.lock(&copy.volume_id).await;
@@ -54,7 +57,7 @@ async fn discard_locked(node: &Node, copy: &VolumeCopy, trash_item: &str) -> Res
         item => Disposal::Trash(trash::item_id(item), TrashReason::Superseded),
     };
     match Box::pin(node.volumes.retire(&volume(copy), disposal)).await {
-        // A later copy has taken its place.
+        // A copy with a later epoch has replaced the one to discard, and must not be touched.
         Err(
             VolumeError::Refused(OpenRefused::Stale { .. })
             | VolumeError::Ceph(CephError::Refused(OpenRefused::Stale { .. })),
@@ -63,7 +66,10 @@ async fn discard_locked(node: &Node, copy: &VolumeCopy, trash_item: &str) -> Res
     }
 }
 
-/// Retires what is in a new copy's place. Data that no order accounts for is kept in the trash. Needs the volume's lock.
+/// Retires whatever occupies the location of a new copy. The caller must hold the volume's lock.
+///
+/// Pending discard orders for that location are carried out first, lowest epoch first. Any data that remains
+/// goes to the trash, unless it is an unfinished copy.
 pub(super) async fn clear(node: &Node, new: &Volume) -> Result<(), VolumeError> {
     let mut orders = node.storage.discard_orders();
     orders.sort_by_key(|order| order.copy.as_ref().map(|copy| copy.epoch));
@@ -75,7 +81,8 @@ pub(super) async fn clear(node: &Node, new: &Volume) -> Result<(), VolumeError> 
             discard_locked(node, &old, &order.trash_item).await?;
         }
     }
-    // A marker that names a task belongs to a complete copy, which may be the only one by now.
+    // An empty marker means that the copy is unfinished. A marker that names a task belongs to a complete
+    // copy, which may be the only one by now.
     let marker = node.volumes.disk(new)?.path.with_file_name(INCOMING);
     let is_unfinished = std::fs::read(marker).is_ok_and(|task| task.is_empty());
     let disposal = if is_unfinished {
@@ -86,7 +93,7 @@ pub(super) async fn clear(node: &Node, new: &Volume) -> Result<(), VolumeError> 
     Box::pin(node.volumes.retire(new, disposal)).await
 }
 
-/// Claims an empty directory for a new copy.
+/// Claims an empty directory for a new copy, and marks the copy as unfinished.
 #[hearth_service::boxed]
 pub(crate) async fn begin(node: &Node, copy: &VolumeCopy) -> Result<Ready, VolumeError> {
     let _lock = node.storage.lock(&copy.volume_id).await;
@@ -96,13 +103,14 @@ pub(crate) async fn begin(node: &Node, copy: &VolumeCopy) -> Result<Ready, Volum
     mark(&target.disk, "").map(|()| target)
 }
 
-/// Writes the marker of a new copy. It names the task that has completed the copy, if any.
+/// Durably writes the marker file of a new copy. `task` is the task that completed the copy, or empty while
+/// it is unfinished.
 pub(super) fn mark(disk: &VolumeDisk, task: &str) -> Result<(), VolumeError> {
     let path = disk.path.with_file_name(INCOMING);
     durable::write(&path, task.as_bytes(), 0o600).map_err(VolumeError::io("write", &path))
 }
 
-/// Runs `work`, unless the storage of a new copy reaches its reserve of free space.
+/// Runs `work`, but aborts it if the free space in any new copy's pool falls to the reserve.
 pub(crate) async fn within_reserve<T>(
     node: &Node,
     copies: &[VolumeCopy],
@@ -119,13 +127,13 @@ pub(crate) async fn within_reserve<T>(
     }
 }
 
-/// A disk that moves within this node.
+/// The source of a disk move within this node.
 pub(crate) struct Original {
     pub(crate) files: LayeredDisk,
     pub(crate) rbd: Option<RbdImage>,
-    /// What a root disk was created from.
+    /// The image from which a root disk was created.
     pub(crate) image: Option<DiskSpec>,
-    /// A guest has it open, and will mirror its active layer.
+    /// Whether a guest has the disk open. The guest then mirrors the active layer itself.
     pub(crate) is_open: bool,
 }
 
@@ -139,7 +147,8 @@ impl Original {
         }
     }
 
-    /// Fills the new copy durably, and returns the length of the files copied.
+    /// Durably fills the new copy. Returns the total length of the copied files, or 0 if either side is an
+    /// RBD image.
     #[hearth_service::boxed]
     pub(crate) async fn copy_to(
         &self,
@@ -152,7 +161,8 @@ impl Original {
                 let copied = Manifest::of_volume(&self.files, self.is_open)?
                     .copy(&self.files, &layered(to), self.image.as_ref(), progress)
                     .await?;
-                // Only then were the headers made to name this node's image.
+                // The copied headers refer to this node's image file only if the disk has a base image. Merge
+                // that image's data into the copy, so that it can be a volume.
                 if self.image.as_ref().is_some_and(|image| image.base().is_some()) {
                     layered(to).absorb_image().await?;
                 }

@@ -1,4 +1,5 @@
-//! Each check that keeps a copy of a volume or a replica from being destroyed or taken for what it is not.
+//! Tests of the checks that keep a volume copy or a replica from being destroyed, or from being mistaken for
+//! a complete and current one.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -37,7 +38,7 @@ async fn create(node: &Node, epoch: u64) -> PathBuf {
     node.volumes.ready(&new, None).await.unwrap().disk.path
 }
 
-/// The names of the volumes' trash entries.
+/// Returns the names of the entries in the volume trash.
 fn trash(data_dir: &Path) -> Vec<String> {
     let entries = fs::read_dir(data_dir.join("volumes/.trash"))
         .into_iter()
@@ -77,7 +78,8 @@ async fn a_new_copy_destroys_only_an_unfinished_one() {
     ));
     assert!(file.exists());
 
-    // Each step: the new copy's epoch, whether the control plane then records it, and the entries once it has begun.
+    // Each case has the new copy's epoch, whether the control plane then records the copy, and the expected
+    // number of trash entries after `begin`.
     for (epoch, is_recorded, entries) in [(6, false, 1), (8, true, 1), (10, false, 2)] {
         drop(copies::begin(&node, &copy(epoch)).await.unwrap());
         assert_eq!(trash(dir.path()).len(), entries, "epoch {epoch}");
@@ -224,7 +226,7 @@ async fn a_replica_takes_only_committed_runs_and_knows_when_it_is_damaged() {
     }
     replica.write(&record).unwrap();
 
-    // A promotion keeps the copy of the volume that this node already has.
+    // A promotion moves this node's existing copy of the volume to the trash instead of destroying it.
     create(&node, 1).await;
     fs::remove_file(directories[0].join(DISK)).unwrap();
     assert!(!replica.is_intact(&record));
@@ -252,7 +254,7 @@ async fn the_marker_of_an_unfinished_copy_survives_a_power_cut() {
     scenario.acknowledge("begin a copy");
 }
 
-/// Makes an order known without starting its task.
+/// Registers a discard order without starting its task.
 fn add_order(node: &Node, task: &str, copy: VolumeCopy, trash_item: &str) {
     let order = DiscardCopy {
         copy: Some(copy),
@@ -274,7 +276,7 @@ async fn a_finished_copy_that_no_order_names_goes_to_the_trash() {
     let other_directory = dir.path().join("volumes").join(OTHER_VOLUME);
     fs::create_dir(&other_directory).unwrap();
     add_order(&node, "volume", other_volume, "");
-    // This node has neither, so carrying out one of these orders would fail.
+    // This node has neither this class nor this pool, so carrying out either order would fail.
     let mut other_class = copy(5);
     other_class.class = "shared".to_owned();
     add_order(&node, "class", other_class, "");
@@ -347,7 +349,7 @@ async fn a_repeated_move_keeps_the_copy_that_it_has_completed() {
         .unwrap_err();
 }
 
-/// The record of a run that has sent the changes of these disks.
+/// Returns the record of an incremental replication run of these disks.
 fn record_of(names: &[&str]) -> Record {
     let disks = names.iter().map(|name| RunDisk {
         name: (*name).to_owned(),
@@ -407,7 +409,7 @@ async fn a_promotion_replaces_no_volume_that_the_replica_lacks() {
     replica.promote(&[copy(2)], &vm_directory).await.unwrap();
     assert!(!vm_directory.exists(), "no run was committed");
 
-    // As after a crash: the volume has been moved into its place already.
+    // Simulate a crash after the volume was already moved into place.
     root.create_root(&empty).await.unwrap();
     replica.write(&record_of(&["root", VOLUME])).unwrap();
     replica.promote(&[copy(2)], &vm_directory).await.unwrap();

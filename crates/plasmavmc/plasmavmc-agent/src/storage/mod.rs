@@ -1,6 +1,7 @@
 //! Runs the node's storage tasks (`proto/hearth/agent/v1/storage.proto`), and collects their reports.
 //!
-//! No task is journaled. The control plane repeats them all on a new session, and each can be interrupted anywhere.
+//! Tasks are not journaled: the control plane sends all of them again in each new session, and each can
+//! safely be interrupted at any point.
 
 pub(crate) mod copies;
 #[cfg(test)]
@@ -30,12 +31,14 @@ type Reports = BTreeMap<String, StorageReport>;
 
 #[derive(Debug, Default)]
 pub(crate) struct Storage {
+    /// The running tasks by ID. Dropping an entry cancels its task.
     tasks: Mutex<BTreeMap<String, (Kind, DropGuard)>>,
     reports: watch::Sender<Reports>,
+    /// The volume and task IDs that are currently locked.
     locked: watch::Sender<BTreeSet<String>>,
 }
 
-/// Excludes other work of this agent on a volume's directories or on a task.
+/// Gives exclusive access, within this agent, to a volume's directories or to a task.
 pub(crate) struct Lock<'a>(&'a Storage, &'a str);
 
 impl Drop for Lock<'_> {
@@ -45,26 +48,27 @@ impl Drop for Lock<'_> {
 }
 
 impl Storage {
+    /// Waits until no other caller holds the lock for `id`, and takes it.
     pub(crate) async fn lock<'a>(&'a self, id: &'a str) -> Lock<'a> {
         let mut changes = self.locked.subscribe();
         while !self
             .locked
             .send_if_modified(|locked| locked.insert(id.to_owned()))
         {
-            // It cannot fail while `self` has the sender.
+            // This cannot fail, because `self` holds the sender.
             let _ = changes.changed().await;
         }
         Lock(self, id)
     }
 
-    /// Changes at once, and whenever a report does.
+    /// Returns a receiver that is notified immediately, and then whenever a report changes.
     pub(crate) fn subscribe(&self) -> watch::Receiver<Reports> {
         let mut changes = self.reports.subscribe();
         changes.mark_changed();
         changes
     }
 
-    /// The reports that differ from those `sent`, which is brought up to date.
+    /// Returns the reports that differ from those in `sent`, and updates `sent`.
     pub(crate) fn unsent(&self, sent: &mut Reports) -> Vec<StorageReport> {
         let before = std::mem::replace(sent, self.reports.borrow().clone());
         sent.values()
@@ -73,6 +77,7 @@ impl Storage {
             .collect()
     }
 
+    /// Returns the discard orders of the current plan.
     fn discard_orders(&self) -> Vec<DiscardCopy> {
         let tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
         tasks
@@ -85,7 +90,7 @@ impl Storage {
     }
 }
 
-/// Holds the report on one task, move or replication, until it is dropped.
+/// Publishes the report of one task, move or replication. Dropping it removes the report.
 #[derive(Debug)]
 pub(crate) struct Reporter {
     reports: watch::Sender<Reports>,
@@ -140,7 +145,7 @@ impl Drop for Reporter {
     }
 }
 
-/// Starts the tasks that are new or changed, and cancels those that the plan lacks.
+/// Starts the tasks that are new or changed, and cancels those that are no longer in the plan.
 pub(crate) fn apply(node: &Arc<Node>, plan: StoragePlan) {
     let wanted: BTreeMap<_, _> = plan
         .tasks
@@ -169,8 +174,11 @@ pub(crate) fn apply(node: &Arc<Node>, plan: StoragePlan) {
     }
 }
 
-/// Never returns, so that the report stays until the task is withdrawn.
+/// Runs a task, retrying with backoff unless it is a volume move. Never returns, so that the report stays
+/// until the task is withdrawn.
 async fn run(node: &Node, id: &str, kind: &Kind) {
+    // Wait until a cancelled task with the same ID has been dropped, because that removes the report for this
+    // ID.
     let _lock = node.storage.lock(id).await;
     let reporter = Reporter::new(node, id, "");
     let mut back_off = FIRST_BACK_OFF;
@@ -183,7 +191,8 @@ async fn run(node: &Node, id: &str, kind: &Kind) {
                 });
             }
             (Err(error), Kind::MoveVolume(_)) => break reporter.fail(chain(&error)),
-            // A guest closes its old copy a moment after the order.
+            // Retry without reporting an error at first: a guest closes its old copy shortly after the order
+            // arrives.
             (Err(_), Kind::Discard(_)) if back_off < MAX_BACK_OFF => {}
             (Err(error), _) => reporter.fail(chain(&error)),
         }

@@ -1,6 +1,8 @@
-//! What a bridged port may do beyond IPv4 from its assigned address: what its NIC asks for, as far as its network grants it now.
+//! The effective permissions of a bridged port, beyond sending IPv4 from its assigned address: the options
+//! that its NIC requests, limited to what its network currently grants.
 //!
-//! The node decides this, so a grant that is withdrawn ends at once, and no copy of a VM can bring one along.
+//! The node computes them, so revoking a grant takes effect immediately, and a copy of a VM cannot carry a
+//! grant with it.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -14,21 +16,22 @@ use super::rules::Port;
 pub(super) struct Access {
     pub(super) is_unfiltered: bool,
     pub(super) trunk_vlans: BTreeSet<u16>,
-    /// Its IPv4 addresses and ranges.
+    /// The IPv4 addresses and ranges that the port may use as its source.
     pub(super) sources: Vec<String>,
     pub(super) ipv6: Option<Ipv6Access>,
 }
 
 #[derive(Debug)]
 pub(super) struct Ipv6Access {
-    /// The low half of its link-local address, and of its SLAAC addresses in `prefixes`.
+    /// The low 64 bits of the port's link-local address, and of its SLAAC addresses in `prefixes`.
     interface_id: u64,
     prefixes: BTreeSet<Ipv6Prefix>,
     address: Option<Ipv6Addr>,
 }
 
 impl Access {
-    /// Without a network, which a restored control plane may lack, nothing is granted.
+    /// Computes a port's permissions. Nothing is granted if the network is unknown, as it may be after a
+    /// restore of the control plane.
     pub(super) fn of(port: &Port, network: Option<&Network>) -> Self {
         let grants = network.map(|network| network.grants.clone()).unwrap_or_default();
         let is_trusted = network.is_some_and(|network| network.trusted_macs.contains(&port.mac));
@@ -73,7 +76,7 @@ impl Access {
 }
 
 impl Ipv6Access {
-    /// Rules that give `verdict` if the address at this bit of a header is the port's.
+    /// Returns rules that apply `verdict` if the address at offset `bit` of `header` belongs to the port.
     fn own(&self, header: &str, bit: u32, verdict: &str) -> String {
         let at =
             |offset: u32, length: u8, value: u128| format!("@{header},{},{length} {value:#x}", bit + offset);
@@ -88,7 +91,8 @@ impl Ipv6Access {
         Vec::from_iter(matches.iter().map(|own| format!("{own} {verdict}\n"))).concat()
     }
 
-    /// The chain `TAP_from6`, for every IPv6 frame from the guest. It sees fragments, so it checks only the source.
+    /// Returns the chain `TAP_from6`, which sees every IPv6 frame from the guest. Frames may be fragments, so
+    /// it checks only the source address.
     pub(super) fn frame_chain(&self, tap: &str) -> String {
         format!(
             "chain {tap}_from6 {{\n{}ip6 saddr :: ip6 daddr ff02::/16 meta l4proto 58 accept\ncounter name {tap}_source drop\n}}\n",
@@ -96,7 +100,8 @@ impl Ipv6Access {
         )
     }
 
-    /// The chain `TAP_sends6`, for its reassembled packets: the guest is no router, and advertises only its own addresses.
+    /// Returns the chain `TAP_sends6` for the guest's reassembled packets. It keeps the guest from acting as
+    /// a router and from advertising addresses other than its own.
     pub(super) fn packet_chains(&self, tap: &str) -> String {
         let drop = format!("counter name {tap}_egress drop");
         let [ec2, gce] = plasmavmc_core::trace::FOREIGN_METADATA;
@@ -119,7 +124,8 @@ impl Ipv6Access {
     }
 }
 
-/// What a guest with IPv6 receives whatever its security groups say: neighbor discovery, multicast queries and stateless DHCPv6.
+/// Rules for the traffic that a guest with IPv6 receives regardless of its security groups: neighbor
+/// discovery, multicast queries and stateless DHCPv6.
 pub(super) const RECEIVES6: &str = "ip6 hoplimit 255 icmpv6 type 134-137 accept\n\
     ip6 saddr fe80::/64 icmpv6 type mld-listener-query accept\n\
     ip6 saddr fe80::/64 udp sport 547 udp dport 546 accept\n";

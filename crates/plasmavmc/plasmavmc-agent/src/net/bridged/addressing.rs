@@ -1,4 +1,5 @@
-//! An interface's addresses and routes, in the form in which `ip` moves them to another one.
+//! Reads an interface's addresses and routes, and generates the `ip` commands that move them to another
+//! interface.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -13,11 +14,12 @@ use crate::net::ip;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Addressing {
     pub(super) addresses: Vec<String>,
-    /// Those without a gateway come first.
+    /// Routes without a gateway come first.
     pub(super) routes: Vec<String>,
     pub(super) gateways: BTreeSet<IpAddr>,
 }
 
+/// Formats a JSON value as a command argument, without quotes.
 fn word(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
@@ -26,7 +28,7 @@ fn items(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
 }
 
-/// ` NAME VALUE` for each of the JSON keys that the object has.
+/// Returns ` NAME VALUE` for each `(JSON key, NAME)` pair whose key is present in the object.
 fn options(object: &Value, keys: &[(&str, &str)]) -> String {
     let present = keys
         .iter()
@@ -36,7 +38,8 @@ fn options(object: &Value, keys: &[(&str, &str)]) -> String {
         .collect()
 }
 
-/// `None`: the kernel creates it by itself. `Err`: it cannot be moved.
+/// Converts an address from the JSON output of `ip` to command arguments. Returns `None` if the kernel
+/// creates the address by itself, and an error with the reason if it cannot be moved.
 fn address(info: &Value) -> Result<Option<String>, String> {
     let local = word(&info["local"]);
     let is_v6 = info["family"] == "inet6";
@@ -67,7 +70,7 @@ fn address(info: &Value) -> Result<Option<String>, String> {
     Ok(Some(text))
 }
 
-/// Like [`address`]. `everywhere` is the family's default prefix.
+/// Like [`address`], but for a route. `everywhere` is the prefix of the family's default route.
 fn route(route: &Value, everywhere: &str) -> Result<Option<String>, String> {
     const OPTIONS: [(&str, &str); 8] = [
         ("from", "from"),
@@ -104,7 +107,8 @@ fn route(route: &Value, everywhere: &str) -> Result<Option<String>, String> {
 }
 
 impl Addressing {
-    /// Reads them. The second value says why some cannot be moved.
+    /// Reads a device's addresses and routes. If any of them cannot be moved, the second value gives the
+    /// reason.
     pub(super) async fn of(device: &str) -> Result<(Self, Option<String>), NetError> {
         let mut found = Self::default();
         let mut obstacle = None;
@@ -132,7 +136,7 @@ impl Addressing {
         Ok((found, obstacle))
     }
 
-    /// The commands that give the addresses to a device.
+    /// Returns the commands that add the addresses to a device.
     pub(super) fn add_addresses(&self, device: &str) -> String {
         let lines = self.addresses.iter();
         lines
@@ -140,16 +144,16 @@ impl Addressing {
             .collect()
     }
 
-    /// The commands that give the routes to a device.
+    /// Returns the commands that add the routes to a device.
     pub(super) fn add_routes(&self, device: &str) -> String {
-        // `append` leaves alone a route of another device to the same destination.
+        // `append` does not replace another device's route to the same destination.
         let lines = self.routes.iter();
         lines
             .map(|one| format!("route append {one} dev {device}\n"))
             .collect()
     }
 
-    /// The commands that take routes and addresses from a device.
+    /// Returns the commands that remove the routes and addresses from a device.
     pub(super) fn remove(&self, device: &str) -> String {
         let routes = self
             .routes

@@ -18,7 +18,7 @@ use crate::net::sysctl::{read_sysctl, write_sysctl};
 
 const ETHERNET_MTU: u16 = 1500;
 
-/// The names of a port's devices; `layout::is_ours` knows their form.
+/// The names of a port's devices. `layout::is_ours` must recognize their format.
 #[derive(Debug)]
 pub(super) struct Devices {
     pub(super) filter: String,
@@ -39,7 +39,7 @@ impl Devices {
         }
     }
 
-    /// The filter bridge's port towards the LAN.
+    /// Returns the filter bridge's port towards the LAN.
     pub(super) fn lan_port(&self, vlan: Option<u16>) -> &str {
         if vlan.is_some() { &self.tagged } else { &self.inner }
     }
@@ -68,7 +68,8 @@ impl Devices {
             );
         }
         if !ip::exists(inner) {
-            // A bridge without a fixed MAC address takes the lowest of its ports, which must not be this one.
+            // A bridge without a fixed MAC address adopts the lowest address among its ports. Give the veth a
+            // high address, so that the host's bridge does not adopt it.
             let [a, b, c, d] = ip::digest(tap);
             let mac = format!("fe:ff:{a:02x}:{b:02x}:{c:02x}:{d:02x}");
             create += &format!(
@@ -97,7 +98,8 @@ impl Devices {
         .await?;
         let settings = &host["linkinfo"]["info_data"];
         if settings["vlan_filtering"] == 1 {
-            // The bridge's default VLAN stays untagged. The port's rules drop the VLANs that it no longer has.
+            // The bridge's default VLAN stays untagged. VLANs that the port no longer has are not removed
+            // here; its rules drop their frames.
             let tagged = vlan.iter().chain(
                 trunk
                     .iter()
@@ -109,7 +111,8 @@ impl Devices {
         Ok(mtu)
     }
 
-    /// An older agent's filter bridge keeps IPv6 from the security groups.
+    /// Passes the filter bridge's IPv6 traffic to the security groups. Older agent versions created the
+    /// bridge without this setting.
     pub(super) async fn filter_ipv6(&self) -> Result<(), NetError> {
         if !ip::exists(&self.filter) {
             return Ok(());
@@ -121,7 +124,7 @@ impl Devices {
         .await
     }
 
-    /// What [`Self::connect`] establishes.
+    /// Returns the kernel state that [`Self::connect`] establishes.
     pub(super) fn facts(&self, tap: &str, bridge: &str, vlan: Option<u16>) -> Vec<Fact> {
         let filter = self.filter.as_str();
         let port = self.lan_port(vlan);
@@ -136,12 +139,12 @@ impl Devices {
     }
 
     pub(super) async fn delete(&self) -> Result<(), NetError> {
-        // The peer and the VLAN device go with the veth.
+        // Deleting the veth also deletes its peer and the VLAN device.
         ip::delete(&[&self.inner, &self.filter]).await
     }
 }
 
-/// The details of a bridge of the host.
+/// Returns the `ip link` details of a host bridge. Fails if the device is missing or is not a bridge.
 pub(super) async fn host_bridge(name: &str) -> Result<Value, NetError> {
     match ip::link(name).await? {
         Some(link) if link["linkinfo"]["info_kind"] == "bridge" => Ok(link),
@@ -162,7 +165,8 @@ pub(super) async fn require_br_netfilter() -> Result<(), NetError> {
             "security groups need the kernel module br_netfilter; load it on the node ({error})"
         ))
     })?;
-    // The module starts by passing the frames of all bridges to the host's firewall, which was not written for that.
+    // By default the module passes the frames of all bridges to the host's firewall, whose rules do not
+    // expect them.
     for family in ["iptables", "ip6tables", "arptables"] {
         write_sysctl(&format!("net/bridge/bridge-nf-call-{family}"), "0")?;
     }

@@ -1,4 +1,5 @@
-//! DHCP on a bridged port: learns the lease of the LAN's server, or serves the address that the control plane has assigned.
+//! DHCP on a bridged port: either snoops the lease from the LAN's server, or serves the address that the
+//! control plane has assigned.
 //!
 //! Both use a packet socket on the tap, which has no IP address. It sees the guest's frames before the rules, and frames to the
 //! guest after them.
@@ -25,19 +26,19 @@ const CLIENT_PORT: u16 = 68;
 const ETHERNET_HEADER: usize = 14;
 const UDP_HEADER: usize = 8;
 const BROADCAST: [u8; 6] = [0xff; 6];
-/// The source of the agent's responses to broadcasts.
+/// The source MAC address of the agent's responses to broadcasts.
 const SERVER_MAC: [u8; 6] = [0xfe, 0xff, 0xff, 0xff, 0xff, 0xff];
 const MAX_FRAME: usize = 2048;
 const ERROR_PAUSE: Duration = Duration::from_millis(100);
 
-/// What the agent tells guests besides their address.
+/// The DHCP options that the agent serves in addition to the guest's address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Settings {
     pub(super) gateway: Option<Ipv4Addr>,
     pub(super) dns_servers: Vec<Ipv4Addr>,
 }
 
-/// A packet socket on a device. It receives nothing unless it has a protocol.
+/// Opens a packet socket on a device. Without a protocol, the socket can only send.
 fn packet_socket(device: &str, protocol: Option<Protocol>) -> io::Result<Socket> {
     let address = getifaddrs()?
         .filter(|entry| entry.interface_name == device)
@@ -48,7 +49,8 @@ fn packet_socket(device: &str, protocol: Option<Protocol>) -> io::Result<Socket>
     Ok(socket)
 }
 
-/// A socket for the DHCP messages to the guest, or else for those from it.
+/// Opens a socket that receives the DHCP messages sent to the guest if `to_guest` is set, and those sent by
+/// the guest otherwise.
 pub(super) fn socket(tap: &str, to_guest: bool) -> io::Result<AsyncFd<Socket>> {
     const ETH_P_ALL: u16 = 3;
     const PACKET_TYPE: u32 = 0xffff_f004;
@@ -71,12 +73,13 @@ pub(super) fn socket(tap: &str, to_guest: bool) -> io::Result<AsyncFd<Socket>> {
     let socket = packet_socket(tap, Some(i32::from(ETH_P_ALL.to_be()).into()))?;
     socket.attach_filter(&filter)?;
     socket.set_mark(crate::net::layout::AGENT_MARK)?;
-    // Until it was bound and filtered, it received the frames of all devices.
+    // Discard the frames of all devices that the socket received before it was bound and filtered.
     while (&socket).read(&mut [0]).is_ok() {}
     crate::net::async_socket::register(socket)
 }
 
-/// The next message about this hardware address, with the frame's destination.
+/// Waits for the next DHCP message whose client hardware address is `mac`. Also returns the frame's
+/// destination MAC address.
 async fn receive(socket: &AsyncFd<Socket>, mac: [u8; 6]) -> (Message, [u8; 6]) {
     let mut frame = [0; MAX_FRAME];
     loop {
@@ -86,7 +89,7 @@ async fn receive(socket: &AsyncFd<Socket>, mac: [u8; 6]) -> (Message, [u8; 6]) {
                 Some(found) if found.0.chaddr() == mac => return found,
                 _ => tokio::task::yield_now().await,
             },
-            // The device is down for a moment.
+            // The device is temporarily down.
             Err(_) => tokio::time::sleep(ERROR_PAUSE).await,
         }
     }
@@ -103,7 +106,7 @@ fn decode(frame: &[u8]) -> Option<(Message, [u8; 6])> {
     Some((message, *frame.first_chunk()?))
 }
 
-/// Reports the leases that the guest gets, until dropped.
+/// Reports the leases that the LAN's server grants to the guest, until the future is dropped.
 pub(super) async fn snoop(
     socket: AsyncFd<Socket>,
     tap: String,
@@ -130,9 +133,10 @@ pub(super) async fn snoop(
     }
 }
 
-/// Serves the guest its address, until dropped.
+/// Answers the guest's DHCP requests, until the future is dropped.
 pub(super) async fn serve(socket: AsyncFd<Socket>, mut guest: Guest, settings: Settings, mtu: u16) {
-    // The server's identifier. Renewals are sent there, and pass this socket before the rules drop them.
+    // The gateway address is also the DHCP server identifier. The guest sends renewals to it, and this socket
+    // sees them before the rules drop them.
     guest.gateway = settings.gateway.unwrap_or(guest.gateway);
     loop {
         let (request, destination) = receive(&socket, guest.mac).await;
@@ -169,7 +173,7 @@ pub(super) async fn serve(socket: AsyncFd<Socket>, mut guest: Guest, settings: S
     }
 }
 
-/// A UDP datagram from the server's port to the client's, in an Ethernet frame.
+/// Builds an Ethernet frame with a UDP datagram from the DHCP server port to the client port.
 pub(super) fn frame(from: ([u8; 6], Ipv4Addr), to: ([u8; 6], Ipv4Addr), payload: &[u8]) -> Vec<u8> {
     let udp_length = u16::try_from(UDP_HEADER + payload.len()).unwrap_or(0);
     let addresses = [from.1.octets(), to.1.octets()].concat();

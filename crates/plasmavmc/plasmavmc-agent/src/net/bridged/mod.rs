@@ -40,19 +40,20 @@ pub(super) use uplink::Uplinks;
 
 const FILE: &str = "bridged-ports.json";
 const FORMAT: Format = Format::new("the record of bridged ports", 1);
-/// Learned leases that wait for the rules.
+/// Capacity of the queue of snooped DHCP leases that have not been applied to the rules yet.
 const LEASE_QUEUE: usize = 64;
 
-/// The leases that ports learn, by tap. Each must be passed to [`Bridged::learn`].
+/// Receives the DHCP leases snooped on ports, each with its tap. Each must be passed to [`Bridged::learn`].
 pub(super) type Leases = mpsc::Receiver<(String, Lease)>;
 
+/// The contents of [`FILE`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Record {
-    /// By tap.
+    /// The ports, by tap.
     ports: BTreeMap<String, Port>,
 }
 
-/// A port that this agent has attached.
+/// A port that this agent process has connected. Dropping it stops the port's DHCP task.
 #[derive(Debug)]
 struct Served {
     guest: Guest,
@@ -66,15 +67,16 @@ pub(super) struct Bridged {
     node: String,
     path: PathBuf,
     record: Record,
+    /// The last version of `record` that was written to disk.
     stored: Record,
     served: BTreeMap<String, Served>,
     networks: Networks,
-    /// The numbers and generations of those that the host is ready for.
+    /// Number and generation of each network for which the host has been prepared.
     ready: BTreeSet<(u32, u64)>,
     /// The taps whose rules are in the kernel.
     filtered: BTreeSet<String>,
     context: Context,
-    /// The rules as last written, without counts. `None`: unknown.
+    /// The rule script as last written, with zeroed counters. `None` if the rules in the kernel are unknown.
     written: Option<String>,
     drops: Drops,
     leases: mpsc::Sender<(String, Lease)>,
@@ -87,13 +89,13 @@ fn mac(octets: [u8; 6]) -> Result<MacAddress, NetError> {
         .map_err(|_| NetError::Invalid(format!("MAC address `{text}`")))
 }
 
-/// The device through which the frames of a port leave, if it is bridged.
+/// Returns the device through which a port's frames leave, or `None` if the port is not bridged.
 pub(super) fn veth(tap: &str, guest: &Guest) -> Option<String> {
     guest.bridged.then(|| Devices::of(tap).inner)
 }
 
 impl Bridged {
-    /// Takes over the ports of an earlier agent. Changes nothing.
+    /// Loads the ports stored by a previous agent process, without changing the host.
     pub(super) fn open(
         node: &str,
         data_dir: &Path,
@@ -127,7 +129,7 @@ impl Bridged {
         Ok((bridged, learned))
     }
 
-    /// Takes over the control plane's networks; [`Self::settle`] applies them.
+    /// Records the networks sent by the control plane; [`Self::settle`] applies them.
     pub(super) fn set_networks(&mut self, sent: &HostNetworks) {
         self.networks = networks::validated(&self.node, &sent.bridges);
         let vms = self.networks.iter();
@@ -166,7 +168,7 @@ impl Bridged {
         ready.map(|(_, network)| network)
     }
 
-    /// The bridge and the name of each network that is ready.
+    /// Returns the bridge and the name of each network that is ready.
     pub(super) fn bridges(&self) -> impl Iterator<Item = (&str, &str)> {
         self.ready_networks()
             .map(|network| (network.bridge.as_str(), network.name.as_str()))
@@ -179,7 +181,7 @@ impl Bridged {
             .any(|access| access.is_unfiltered || access.ipv6.is_some())
     }
 
-    /// What [`Setup`] has established.
+    /// Returns the kernel state that [`Setup`] has established.
     pub(super) fn bridge_facts(&self) -> Vec<Fact> {
         let uplinks = self.ready_networks().filter_map(|network| {
             Some(Fact::Master(
@@ -190,7 +192,7 @@ impl Bridged {
         uplinks.collect()
     }
 
-    /// What [`Self::connect`] has established.
+    /// Returns the kernel state that [`Self::connect`] has established.
     pub(super) fn port_facts(&self, tap: &str) -> Vec<Fact> {
         let network = self
             .record
@@ -212,7 +214,8 @@ impl Bridged {
         ports.any(|port| !self.networks.contains_key(&port.network))
     }
 
-    /// Makes a guest's rules, devices and DHCP service. Its tap must exist. Repeating it changes what differs.
+    /// Sets up the rules, devices and DHCP task of a guest's port. The tap must exist. A repeated call
+    /// applies only the differences.
     pub(super) async fn attach(
         &mut self,
         tap: &str,
@@ -255,6 +258,7 @@ impl Bridged {
             Devices::of(tap).delete().await?;
         }
         self.record.ports.insert(tap.to_owned(), port);
+        // Write the rules before connecting the devices, so that the port never passes unfiltered frames.
         self.settle(groups).await?;
         if self.served.get(tap).is_none_or(|served| served.guest != *guest) {
             self.connect(tap, guest.clone()).await?;
@@ -262,7 +266,7 @@ impl Bridged {
         Ok(())
     }
 
-    /// Connects a port to its bridge, and starts its DHCP service anew.
+    /// Connects a port to its bridge, and restarts its DHCP task.
     pub(super) async fn connect(&mut self, tap: &str, guest: Guest) -> Result<(), NetError> {
         let Some(network) = self.networks.get(&guest.network) else {
             return Ok(());
@@ -281,13 +285,13 @@ impl Bridged {
         })?;
         let mtu = guest.options.mtu.unwrap_or(bridge_mtu).min(bridge_mtu);
         let settings = network.dhcp.clone();
-        let served = guest.clone();
+        let dhcp_guest = guest.clone();
         let name = tap.to_owned();
         let leases = self.leases.clone();
         let service = async move {
             match settings {
-                Some(settings) => dhcp::serve(socket, served, settings, mtu).await,
-                None => dhcp::snoop(socket, name, served.mac, leases).await,
+                Some(settings) => dhcp::serve(socket, dhcp_guest, settings, mtu).await,
+                None => dhcp::snoop(socket, name, dhcp_guest.mac, leases).await,
             }
         };
         let stop = CancellationToken::new();
@@ -310,7 +314,7 @@ impl Bridged {
         Ok(())
     }
 
-    /// Changes a port's security groups, if it is one of these; [`Self::settle`] applies them.
+    /// Changes a port's security groups, if the port is bridged; [`Self::settle`] applies them.
     pub(super) fn regroup(&mut self, tap: &str, ids: &[String]) {
         if let Some(port) = self.record.ports.get_mut(tap) {
             port.groups = ids.to_vec();
@@ -335,7 +339,7 @@ impl Bridged {
         leases.collect()
     }
 
-    /// Tells the LAN that a port's guest is here now.
+    /// Announces the guest's MAC address on the LAN, so that switches learn that it is now on this node.
     pub(super) fn announce(&self, tap: &str) {
         if let Some(port) = self.record.ports.get(tap)
             && let Err(error) = dhcp::announce(Devices::of(tap).lan_port(port.vlan), port.mac.octets())
@@ -344,7 +348,7 @@ impl Bridged {
         }
     }
 
-    /// Deletes the devices of a port, if it is one of these; [`Self::settle`] removes its rules.
+    /// Deletes a port's devices, if the port is bridged; [`Self::settle`] removes its rules.
     pub(super) async fn detach(&mut self, tap: &str) -> Result<(), NetError> {
         if self.has(tap) {
             Devices::of(tap).delete().await?;
@@ -354,7 +358,8 @@ impl Bridged {
         Ok(())
     }
 
-    /// Stores the ports and writes their rules, if they have changed.
+    /// Stores the ports and writes their rules, if they have changed. The rules are written even if storing
+    /// fails.
     pub(super) async fn settle(&mut self, groups: &Groups) -> Result<(), NetError> {
         let table = rules::table_name(&self.node);
         let ports = &self.record.ports;
@@ -398,7 +403,7 @@ impl Bridged {
         self.written.take_if(|_| !self.record.ports.is_empty());
     }
 
-    /// True if a lease has expired; [`Self::settle`] applies that.
+    /// Revokes expired leases, and returns whether there were any; [`Self::settle`] updates the rules.
     pub(super) fn expire_leases(&mut self) -> bool {
         let leases = self
             .record
@@ -413,7 +418,7 @@ impl Bridged {
         has_expired
     }
 
-    /// The counters of dropped packets. `None` if some are missing.
+    /// Returns the counts of dropped packets, or `None` if some counters are missing from the kernel.
     pub(super) async fn drops(&mut self) -> Result<Option<Drops>, NetError> {
         if self.filtered.is_empty() {
             return Ok(Some(Drops::new()));
@@ -425,7 +430,7 @@ impl Bridged {
         Ok(is_whole.then(|| self.drops.clone()))
     }
 
-    /// Connects the ports again whose DHCP settings have changed.
+    /// Reconnects the ports whose DHCP settings have changed.
     pub(super) async fn reconnect_changed(&mut self) -> Result<(), NetError> {
         let stale = self.served.iter().filter(|(_, served)| {
             self.networks

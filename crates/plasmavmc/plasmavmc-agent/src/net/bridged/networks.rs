@@ -14,7 +14,8 @@ use super::{devices, dhcp};
 use crate::net::error::NetError;
 use crate::net::ip;
 
-/// A network manager may still be at work during the first attempts to repair an uplink.
+/// Number of retries when repairing an uplink, because a network manager may still be reconfiguring it during
+/// the first attempts.
 const REPAIR_RETRIES: u8 = 3;
 
 /// A bridged network on this node.
@@ -30,14 +31,14 @@ pub(in crate::net) struct Network {
     pub(super) dhcp: Option<dhcp::Settings>,
     pub(super) macs: BTreeSet<MacAddress>,
     pub(super) grants: Grants,
-    /// The ports whose project may go unfiltered.
+    /// The MAC addresses of the ports whose project may disable filtering.
     pub(super) trusted_macs: BTreeSet<MacAddress>,
 }
 
-/// By number.
+/// Bridged networks by network number.
 pub(in crate::net) type Networks = BTreeMap<u16, Network>;
 
-/// What cannot be read grants nothing.
+/// Parses a list and skips invalid entries, so that they grant nothing.
 fn parsed<T: std::str::FromStr + Ord>(texts: &[String]) -> BTreeSet<T> {
     texts.iter().filter_map(|text| text.parse().ok()).collect()
 }
@@ -82,13 +83,13 @@ fn network(node: &str, sent: &BridgedNetwork) -> Option<(u16, Network)> {
     Some((sent.number.try_into().ok()?, network))
 }
 
-/// The valid ones of these networks.
+/// Parses the networks sent by the control plane. Invalid ones are logged and skipped.
 pub(super) fn validated(node: &str, sent: &[BridgedNetwork]) -> Networks {
-    let valid = sent.iter().filter_map(|sent| {
-        let valid = network(node, sent);
+    let valid = sent.iter().filter_map(|spec| {
+        let valid = network(node, spec);
         if valid.is_none() {
             tracing::warn!(
-                network = sent.name,
+                network = spec.name,
                 "invalid bridged network; the server may be newer than this agent"
             );
         }
@@ -102,10 +103,11 @@ pub(super) fn validated(node: &str, sent: &[BridgedNetwork]) -> Networks {
 pub(in crate::net) struct Setup {
     node: String,
     uplinks: Uplinks,
-    /// Failures that last until the network is updated, by number and generation: each attempt may interrupt the host's traffic.
+    /// Setup errors by network number and generation. Setup is not retried until the network is updated,
+    /// because each attempt may interrupt the host's traffic.
     failures: BTreeMap<(u16, u64), String>,
     has_vlans: bool,
-    /// How often the move of an uplink that has worked before may still fail, by network.
+    /// Remaining retries, by network number, for the repair of an uplink that has worked before.
     retries: BTreeMap<u16, u8>,
 }
 
@@ -120,9 +122,11 @@ impl Setup {
         }
     }
 
-    /// Makes the host fit these networks. Returns their states, and whether the host's addresses may have moved.
+    /// Prepares the host for these networks. Returns their states, and whether the host's addresses may have
+    /// moved.
     ///
-    /// While `has_unknown_ports`, no uplink is released: after a restore, guests may run on networks that the control plane lacks.
+    /// No uplink is released while `has_unknown_ports` is set: after a restore, guests may run on networks
+    /// that the control plane does not know.
     pub(in crate::net) async fn apply(
         &mut self,
         networks: &Networks,
@@ -203,7 +207,7 @@ impl Setup {
             return Err(error);
         }
         self.retries.remove(&number);
-        // An interface that is missing may still appear.
+        // A missing interface is not recorded in `failures`, because it may still appear.
         match &network.uplink {
             Some(interface) if !ip::exists(interface) => {
                 Err(NetError::Host(format!("the node has no interface `{interface}`")))

@@ -12,15 +12,15 @@ use tokio::time::Instant;
 use crate::net::error::NetError;
 use crate::net::ip;
 
-/// How long one round waits for a reply.
+/// How long one round of probes waits for a reply.
 const ROUND: Duration = Duration::from_secs(1);
-/// How long the host may be without its neighbors.
+/// How long to wait for the neighbors to become reachable again.
 const PROBE_LIMIT: Duration = Duration::from_secs(if cfg!(test) { 3 } else { 15 });
-/// Most peers, and most other neighbors, that are probed in each address family.
+/// Maximum number of peers, and of other neighbors, that are probed in each address family.
 const MAX_PROBED: usize = 4;
 const ECHO_ID: [u8; 2] = [0x48, 0x48];
 
-/// How well the best of some hosts is reached.
+/// The highest layer at which any of a set of hosts responds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Reachability {
     None,
@@ -56,7 +56,7 @@ impl Connectivity {
         Ok(Self(tokio::try_join!(family(true), family(false))?.into()))
     }
 
-    /// Waits until the hosts are reached through the bridge as well as they were before.
+    /// Waits until the hosts are at least as reachable through the bridge as they were when measured.
     pub(super) async fn wait_until_restored(&self, bridge: &str) -> Result<(), NetError> {
         let deadline = Instant::now() + PROBE_LIMIT;
         for (hosts, before) in &self.0 {
@@ -88,7 +88,7 @@ pub(super) fn checksum(bytes: &[u8]) -> [u8; 2] {
     (!sum).to_be_bytes()
 }
 
-/// Ends when the host replies to one echo request.
+/// Sends one echo request, and waits without a timeout for the reply.
 async fn ping(device: &str, host: IpAddr) -> io::Result<()> {
     let (domain, protocol, request, reply) = match host {
         IpAddr::V4(_) => (Domain::IPV4, Protocol::ICMPV4, 8, 0),
@@ -117,7 +117,8 @@ async fn ping(device: &str, host: IpAddr) -> io::Result<()> {
     }
 }
 
-/// The neighbors on a device that have a link-layer address, or only those that were confirmed just now.
+/// Returns the neighbors on a device that have a link-layer address. With `confirmed`, returns only those in
+/// the `REACHABLE` state.
 async fn neighbors(device: &str, confirmed: bool) -> Result<BTreeSet<IpAddr>, NetError> {
     let all = ip::list(&format!("ip -j neighbour show dev {device}")).await?;
     let known = all.iter().filter(|entry| entry["lladdr"].is_string());
@@ -127,7 +128,7 @@ async fn neighbors(device: &str, confirmed: bool) -> Result<BTreeSet<IpAddr>, Ne
         .collect())
 }
 
-/// One round of probes. It takes [`ROUND`] unless a ping is answered.
+/// Runs one round of probes, which takes [`ROUND`] unless a ping is answered.
 async fn probe(device: &str, hosts: &BTreeSet<IpAddr>) -> Result<Reachability, NetError> {
     if hosts.is_empty() {
         return Ok(Reachability::None);

@@ -1,6 +1,7 @@
 //! The nftables rules of bridged ports: anti-spoofing in the family `bridge`, and security groups in `inet`.
 //!
-//! Both tables are replaced as a whole, in one transaction. That leaves connections alone, and counters are carried over.
+//! Both tables are replaced as a whole, in one transaction. Open connections are not affected, and counters
+//! are carried over.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -24,46 +25,49 @@ pub(super) const REASONS: [(&str, &[&str]); 2] = [
     ),
 ];
 
-/// The conntrack mark of a connection whose last packet the receiver has dropped. Two VMs of one node share the entry, and the
-/// sender's bridge has confirmed it already: without the mark, the receiver could "reply" past its own rules.
+/// The conntrack mark of a connection whose last packet was dropped by the receiver's rules.
+///
+/// Two VMs on one node share a conntrack entry, and the sender's bridge has already confirmed it. Without the
+/// mark, the receiver could bypass its own rules by sending packets that count as replies.
 const REFUSED: u32 = 0x4842_0001;
 
 /// An address from the LAN's DHCP server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::net) struct Lease {
-    /// Unspecified once it has expired.
+    /// `0.0.0.0` once the lease has expired.
     pub(super) address: Ipv4Addr,
     pub(super) expires_s: u64,
 }
 
-/// All that a port's rules depend on. It is stored, so that a restarted agent keeps the rules of guests that it has not adopted yet.
+/// The inputs of a port's rules. They are stored, so that a restarted agent keeps the rules of guests that it
+/// has not adopted yet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Port {
     pub(super) network: u16,
     pub(super) vlan: Option<u16>,
-    /// The LAN's DHCP server assigns its address, not the agent.
+    /// Whether the LAN's DHCP server, rather than the agent, assigns the port's address.
     pub(super) lan_dhcp: bool,
     pub(super) mac: MacAddress,
-    /// As the control plane knows it; a lease overrides it.
+    /// The address known to the control plane. A lease overrides it.
     pub(super) address: Ipv4Addr,
     pub(super) lease: Option<Lease>,
     pub(super) allowed: Vec<AddressRange>,
     pub(super) allowed_macs: Vec<MacAddress>,
-    /// As in `VmSpec`: without any, all may pass.
+    /// Security group IDs. As in `VmSpec`, an empty list allows all traffic.
     pub(super) groups: Vec<String>,
-    /// `None`: an older agent has made its devices.
+    /// `None` if an older agent version created the port's devices.
     #[serde(default)]
     pub(super) options: Option<BridgedOptions>,
 }
 
-/// What the rules of all ports depend on.
+/// The inputs shared by the rules of all ports.
 #[derive(Debug, Default)]
 pub(super) struct Context {
     /// The MAC addresses of all VMs, by network.
     pub(super) vms: BTreeMap<u16, BTreeSet<MacAddress>>,
     pub(super) shared_subnet: Option<Network>,
     pub(super) shared_ipv6: Option<ipnet::IpNet>,
-    /// By tap.
+    /// The permissions of each port, by tap.
     pub(super) access: BTreeMap<String, Access>,
     pub(super) resolver_ports: BTreeSet<u16>,
     /// The script that creates the security groups' chains and sets.
@@ -71,10 +75,11 @@ pub(super) struct Context {
 }
 
 pub(super) fn table_name(node: &str) -> String {
-    // Node names have no dots, so this is no other node's table.
+    // Node names contain no dots, so this cannot collide with another node's table.
     format!("{}.bridged", table::name_of(node))
 }
 
+/// Returns nft commands that remove both tables, and succeed even if they do not exist.
 pub(super) fn removal(table: &str) -> String {
     REASONS
         .map(|(family, _)| format!("add table {family} {table}\ndelete table {family} {table}\n"))
@@ -87,7 +92,8 @@ fn join<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
 }
 
 impl Port {
-    /// Its MAC addresses, as a set only if there are several: anonymous sets load in quadratic time.
+    /// Formats the port's MAC addresses, as a set only if there are several: anonymous sets load in quadratic
+    /// time.
     fn macs(&self) -> String {
         if self.allowed_macs.is_empty() {
             return self.mac.to_string();
@@ -95,7 +101,8 @@ impl Port {
         format!("{{ {} }}", join(self.allowed_macs.iter().chain([&self.mac])))
     }
 
-    /// Chains for the frames from the guest, to the guest, and from either side to the filter bridge itself.
+    /// Returns the chains for frames from the guest, to the guest, and from either side to the filter bridge
+    /// itself.
     fn frame_chains(&self, tap: &str, access: &Access) -> String {
         let macs = self.macs();
         let local = format!("chain {tap}_local {{\nmeta pkttype host counter name {tap}_host\ndrop\n}}\n");
@@ -106,7 +113,8 @@ impl Port {
                 join(&access.trunk_vlans)
             ),
         };
-        // With a node's source address, a tunnel's packet would reach any project's private network.
+        // Drop tunnel packets: with a forged node address as their source, they would reach any project's
+        // private network.
         let no_tunnels = match access.is_unfiltered || !trunk.is_empty() {
             true => format!("udp dport {} counter name {tap}_host drop\n", layout::TUNNEL_PORT),
             false => String::new(),
@@ -126,10 +134,10 @@ impl Port {
             ),
             None => (String::new(), format!("counter name {tap}_ipv6 drop"), ""),
         };
-        let own: String = access
+        let source_rules: String = access
             .sources
             .iter()
-            .map(|own| format!("arp saddr ip {own} accept\nip saddr {own} accept\n"))
+            .map(|source| format!("arp saddr ip {source} accept\nip saddr {source} accept\n"))
             .collect();
         // 0x8035 is RARP, with which a migrated guest is announced. A guest whose lease has expired may still ask for a new one.
         format!(
@@ -140,7 +148,7 @@ impl Port {
              ether type != ip ether type != arp counter name {tap}_ethertype drop\n\
              ether type arp @nh,0,48 != 0x000108000604 counter name {tap}_arp drop\n\
              arp saddr ether != {macs} counter name {tap}_arp drop\n\
-             {own}\
+             {source_rules}\
              arp saddr ip 0.0.0.0 accept\n\
              ether type arp counter name {tap}_arp drop\n\
              ip daddr 255.255.255.255 udp sport 68 udp dport 67 accept\n\
@@ -153,7 +161,7 @@ impl Port {
         )
     }
 
-    /// Chains for its IP packets: `_tracks` before conntrack, and `_passes` after it.
+    /// Returns the chains for the port's IP packets: `_tracks` runs before conntrack, and `_passes` after it.
     fn packet_chains(&self, tap: &str, access: &Access, context: &Context) -> String {
         if access.is_unfiltered {
             return format!("chain {tap}_tracks {{\nnotrack\n}}\nchain {tap}_passes {{\n}}\n");
@@ -169,7 +177,8 @@ impl Port {
         let network = self.network;
         let macs = self.macs();
         let (to_server, from_server) = if self.lan_dhcp {
-            // Only for its own hardware address (`chaddr`), and not as a relay (`giaddr`).
+            // Accept only requests for the port's own hardware address (`chaddr`) that have no relay address
+            // (`giaddr`).
             let chaddr = hex::encode(self.mac.octets());
             let own = format!("udp dport 67 @th,256,32 0 @th,288,48 0x{chaddr} accept\n");
             (
@@ -179,7 +188,8 @@ impl Port {
         } else {
             ("udp dport 67 drop".to_owned(), "drop")
         };
-        // Nodes would take such packets for those of another node.
+        // Drop packets for cluster-internal ports and subnets, because nodes would mistake them for another
+        // node's traffic.
         let resolvers = context.resolver_ports.iter().filter(|port| **port != 53);
         let mut internal = vec![format!("udp dport {}", layout::TUNNEL_PORT)];
         for port in resolvers {
@@ -191,7 +201,7 @@ impl Port {
         internal.extend(context.shared_subnet.map(|subnet| format!("ip daddr {subnet}")));
         internal.extend(context.shared_ipv6.map(|subnet| format!("ip6 daddr {subnet}")));
         let internal: String = (internal.iter())
-            .map(|packets| format!("{packets} counter name {tap}_egress drop\n"))
+            .map(|condition| format!("{condition} counter name {tap}_egress drop\n"))
             .collect();
         let decide = |side: &str, peer: &str| {
             if self.groups.is_empty() {
@@ -224,7 +234,7 @@ impl Port {
     }
 }
 
-/// The script that replaces both tables. Counters start at `drops`.
+/// Returns the script that replaces both tables. The counters are initialized from `drops`.
 pub(super) fn script(
     table: &str,
     ports: &BTreeMap<String, Port>,
@@ -302,7 +312,8 @@ pub(super) fn script(
             String::new()
         }
     });
-    // The NAT rules change nothing. They come first, and so keep the host's other NAT rules away from frames in transit.
+    // The NAT rules map each address to itself. They run first, which keeps the host's other NAT rules from
+    // changing bridged frames.
     format!(
         "{}add table inet {table}\n{}\
          table bridge {table} {{\n{frames}\
@@ -322,7 +333,8 @@ pub(super) fn script(
     )
 }
 
-/// Reads the counters. Ports whose rules were removed are missing or incomplete.
+/// Reads the drop counters. A port whose rules were removed is missing from the result, or lacks some
+/// counters.
 pub(super) async fn drops(table: &str) -> Result<Drops, crate::net::NetError> {
     let listed = table::run(&["-j", "list", "counters"], "").await?;
     let listed = serde_json::from_slice(&listed.stdout)

@@ -1,5 +1,7 @@
-//! Lets the agents of one machine share an uplink's bridge. They have no directory in common, so the kernel holds what they
-//! share: a lock on the network namespace, and the list of the bridge's users in its alias.
+//! Lets the agents on one host share an uplink's bridge.
+//!
+//! The agents have no directory in common, so the shared state is in the kernel: a file lock on the network
+//! namespace, and the list of the bridge's users in its interface alias.
 
 use std::collections::BTreeSet;
 use std::fs::{File, TryLockError};
@@ -16,7 +18,7 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(180);
 const LOCK_RETRY: Duration = Duration::from_millis(50);
 const ALIAS_PREFIX: &str = "Hearth uplink ";
 
-/// The exclusive right to change this machine's uplinks.
+/// A lock on the host's uplinks. Changing an uplink requires the exclusive lock.
 #[derive(Debug)]
 pub(in crate::net) struct Lock(File);
 
@@ -28,12 +30,14 @@ fn lock_error(source: std::io::Error) -> NetError {
 }
 
 impl Lock {
-    /// Keeps the uplinks as they are. `None` while one is being changed.
+    /// Takes a shared lock, which prevents changes to the uplinks. Returns `None` while an uplink is being
+    /// changed.
     pub(in crate::net) fn try_shared() -> Option<Self> {
         let namespace = File::open("/proc/thread-self/ns/net").ok()?;
         namespace.try_lock_shared().ok().map(|()| Self(namespace))
     }
 
+    /// Takes the exclusive lock, waiting up to [`LOCK_TIMEOUT`] for it.
     pub(super) async fn acquire() -> Result<Self, NetError> {
         let namespace = File::open("/proc/thread-self/ns/net").map_err(lock_error)?;
         let deadline = Instant::now() + LOCK_TIMEOUT;
@@ -54,13 +58,15 @@ impl Lock {
         }
     }
 
-    /// A read-only stream with which a child process keeps the lock, even if the agent dies.
+    /// Returns a read-only duplicate of the locked file. A child process that inherits it holds the lock even
+    /// if the agent dies.
     pub(super) fn inherited(&self) -> Result<Stdio, NetError> {
         self.0.try_clone().map(Stdio::from).map_err(lock_error)
     }
 }
 
-/// The users of an uplink's bridge. A bridge has them only while it is known to work.
+/// The nodes that use an uplink's bridge. The list is stored on the bridge only while the bridge is known to
+/// work.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Users {
     /// Whether the interface was up before it was bridged.

@@ -1,12 +1,13 @@
-//! Puts an interface of the host into a bridge, and takes it out again, without cutting off the host.
+//! Moves a host interface into a bridge and back out, without cutting the host off the network.
 //!
 //! ```text
 //! record (pending) ─> move ─> probe ─┬─ neighbors reply ─> record (done)
 //!                                    └─ they do not, or the agent dies or hangs ─> roll back
 //! ```
 //!
-//! A shell of its own does the move and the rollback, so that it outlives the agent. If both are killed, the next agent finds the
-//! pending record and rolls back. Of the agents of one machine, the first moves the interface and the last moves it back.
+//! A separate shell process performs the move and the rollback, so that they finish even if the agent dies.
+//! If both processes are killed, the next agent finds the pending record and rolls back. When several agents
+//! share a host, the first one moves the interface and the last one moves it back.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -29,7 +30,7 @@ use crate::net::{ip, layout, stored};
 
 const FILE: &str = "uplinks.json";
 const FORMAT: Format = Format::new("the record of bridged uplinks", 1);
-/// The settings that the bridge takes over.
+/// The sysctls that are copied from the interface to the bridge.
 const SETTINGS: [(&str, &str); 6] = [
     ("ipv4", "rp_filter"),
     ("ipv4", "arp_ignore"),
@@ -38,19 +39,21 @@ const SETTINGS: [(&str, &str); 6] = [
     ("ipv6", "accept_ra"),
     ("ipv6", "autoconf"),
 ];
-/// Runs `$1`, prints one line with its errors, and runs `$2` unless it reads `keep` within a minute. Its standard error is the lock.
+/// Shell script that runs the `ip` commands in `$1` and prints `done` or the first error. It then runs the
+/// rollback commands in `$2`, unless it reads `keep` within a minute. It inherits the uplink lock as its
+/// standard error.
 const GUARDED_CHANGE: &str = r#"trap '' PIPE HUP TERM
 exec 3<&2 2>/dev/null
 errors=$(printf %s "$1" | ip -batch - 2>&1) && errors=done
 printf '%s\n' "$errors" | head -n 1
 [ "$(timeout -s KILL 60 head -n 1)" = keep ] || printf %s "$2" | ip -force -batch -"#;
 
-/// An interface in a bridge of ours.
+/// The record of an interface that is in an agent-managed bridge.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct Uplink {
     addressing: Addressing,
     was_up: bool,
-    /// It is being moved, in either direction.
+    /// Whether a move into or out of the bridge is in progress.
     pending: bool,
 }
 
@@ -68,7 +71,7 @@ pub(in crate::net) struct Uplinks {
     record: Record,
 }
 
-/// The name of an uplink's bridge.
+/// Returns the name of an uplink's bridge.
 pub(super) fn bridge_of(interface: &str) -> String {
     if interface.len() <= 11 {
         format!("hbr-{interface}")
@@ -78,7 +81,7 @@ pub(super) fn bridge_of(interface: &str) -> String {
 }
 
 impl Uplink {
-    /// The commands that undo the move from any of its steps. Some may fail.
+    /// Returns the commands that undo the move, whichever step it reached. Some of them are expected to fail.
     fn rollback(&self, interface: &str) -> String {
         let addresses = self.addressing.add_addresses(interface);
         let routes = self.addressing.add_routes(interface);
@@ -95,7 +98,7 @@ fn io_error(source: std::io::Error) -> NetError {
     }
 }
 
-/// Starts [`GUARDED_CHANGE`]. Closing its input rolls back.
+/// Starts [`GUARDED_CHANGE`]. Closing the child's standard input triggers the rollback.
 fn start_change(change: &str, rollback: &str, lock: &Lock) -> Result<Child, NetError> {
     Command::new("sh")
         .args(["-c", GUARDED_CHANGE, "hearth-uplink", change, rollback])
@@ -107,7 +110,8 @@ fn start_change(change: &str, rollback: &str, lock: &Lock) -> Result<Child, NetE
         .map_err(io_error)
 }
 
-/// Why an interface must not be put into a bridge, apart from its addresses.
+/// Returns the reason why an interface must not be bridged, if there is one. Its addresses and routes are
+/// checked separately.
 async fn obstacle(interface: &str, link: &Value) -> Result<Option<String>, NetError> {
     if let Some(master) = link["master"].as_str() {
         return Ok(Some(format!(
@@ -120,7 +124,8 @@ async fn obstacle(interface: &str, link: &Value) -> Result<Option<String>, NetEr
     if link["link_type"] != "ether" || layout::is_ours(interface) {
         return Ok(Some("it is not an Ethernet interface of the host".to_owned()));
     }
-    // No probe from the inside shows that connections from the outside still get through.
+    // Firewall rules that name the interface would not apply to the bridge, and a probe from this host cannot
+    // show whether inbound connections still work.
     let rules = ip::run("nft --terse list ruleset", "").await?;
     let mut tables = rules
         .split("\n}\n")
@@ -136,7 +141,8 @@ async fn obstacle(interface: &str, link: &Value) -> Result<Option<String>, NetEr
 }
 
 impl Uplinks {
-    /// Reads the record, and rolls back what an earlier agent has left half done.
+    /// Reads the record, and rolls back any move that a previous agent process left unfinished. A record from
+    /// before the last boot is ignored.
     pub(in crate::net) async fn open(node: &str, data_dir: &Path) -> Result<Self, NetError> {
         let path = data_dir.join(FILE);
         let record = stored::read::<Record>(&path, FORMAT)?.filter(|record| record.boot_id == host_boot_id());
@@ -157,6 +163,7 @@ impl Uplinks {
         Ok(uplinks)
     }
 
+    /// Sets or removes the entry of an interface, and stores the record.
     fn write(&mut self, interface: &str, uplink: Option<Uplink>) -> Result<(), NetError> {
         match uplink {
             Some(uplink) => self.record.uplinks.insert(interface.to_owned(), uplink),
@@ -175,8 +182,10 @@ impl Uplinks {
         uplink.is_some_and(|uplink| !uplink.pending) && ip::exists(&bridge_of(interface))
     }
 
-    /// Puts an interface back into its bridge. If that is gone, or another program has configured the interface again, it undoes the
-    /// move instead and returns true, so that [`Self::bridge`] can start again.
+    /// Repairs an uplink that is no longer a port of its bridge.
+    ///
+    /// Normally the interface is just put back. If the bridge is gone, or another program has reconfigured
+    /// the interface, the move is undone and `true` is returned, so that [`Self::bridge`] can start over.
     pub(super) async fn reset_if_broken(&mut self, interface: &str) -> Result<bool, NetError> {
         let Some(mut uplink) = self.record.uplinks.get(interface).cloned() else {
             return Ok(false);
@@ -187,7 +196,7 @@ impl Uplinks {
         }
         let bridge = bridge_of(interface);
         let lock = Lock::acquire().await?;
-        // Another agent of this machine may have been first.
+        // Check again under the lock: another agent on this host may have repaired the uplink.
         if is_loose(ip::link(interface).await?) {
             if ip::exists(&bridge) {
                 if Addressing::of(interface).await? == (Addressing::default(), None) {
@@ -205,7 +214,8 @@ impl Uplinks {
         Ok(true)
     }
 
-    /// Puts an interface into its bridge, or leaves it as it was. `peers` are other nodes' addresses.
+    /// Moves an interface into its bridge, or leaves it unchanged on failure. `peers` are other nodes'
+    /// addresses, which are probed to verify the move.
     pub(super) async fn bridge(&mut self, interface: &str, peers: &[IpAddr]) -> Result<(), NetError> {
         let bridge = bridge_of(interface);
         let lock = Lock::acquire().await?;
@@ -266,7 +276,7 @@ impl Uplinks {
         self.write(interface, Some(uplink))
     }
 
-    /// Starts using a bridge that another agent of this machine has made.
+    /// Starts using a bridge that another agent on this host has created.
     async fn share(&mut self, interface: &str, mut users: Users, lock: &Lock) -> Result<(), NetError> {
         let bridge = bridge_of(interface);
         let uplink = Uplink {
@@ -274,7 +284,8 @@ impl Uplinks {
             was_up: users.was_up,
             pending: false,
         };
-        // The record first: a user without one would never release the bridge.
+        // Write the record first: after a crash, a node that is listed as a user but has no record would
+        // never release the bridge.
         self.write(interface, Some(uplink))?;
         users.nodes.insert(self.node.clone());
         let stored = users.store(&bridge, lock).await;
@@ -284,7 +295,8 @@ impl Uplinks {
         stored
     }
 
-    /// Stops using an uplink. Its last user gives it the addresses and routes that its bridge has now, and deletes the bridge.
+    /// Stops using an uplink. The last user also moves the bridge's current addresses and routes back to the
+    /// interface, and deletes the bridge.
     pub(in crate::net) async fn release(&mut self, interface: &str) -> Result<(), NetError> {
         let Some(mut uplink) = self.record.uplinks.get(interface).cloned() else {
             return Ok(());
@@ -338,7 +350,8 @@ async fn start_move(interface: &str, link: &Value, uplink: &Uplink, lock: &Lock)
             write_sysctl(&format!("net/{family}/conf/{bridge}/{setting}"), &value)?;
         }
     }
-    // The bridge gets the addresses first: other devices' routes that have one as their source would go with its last copy.
+    // Add the addresses to the bridge before removing them from the interface. When the last copy of an
+    // address is removed, the kernel also deletes other devices' routes that use it as their source.
     let change = format!(
         "link set dev {bridge} up\nlink set dev {interface} master {bridge} up\n{}{}{}",
         addressing.add_addresses(&bridge),
@@ -348,6 +361,7 @@ async fn start_move(interface: &str, link: &Value, uplink: &Uplink, lock: &Lock)
     start_change(&change, &uplink.rollback(interface), lock)
 }
 
+/// Waits for the shell to report the result of the move.
 async fn finish_move(change: &mut Child) -> Result<(), NetError> {
     let mut line = String::new();
     if let Some(output) = &mut change.stdout {

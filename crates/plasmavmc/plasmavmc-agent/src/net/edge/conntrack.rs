@@ -7,7 +7,7 @@ use nix::libc;
 
 use crate::net::netlink::{Client, DUMP, attribute};
 
-/// `struct nfgenmsg`, whose first byte is the address family.
+/// Size of `struct nfgenmsg`, whose first byte is the address family.
 const FAMILY_BYTES: usize = 4;
 const CT_GET: u16 = 0x0101;
 const CT_DELETE: u16 = 0x0102;
@@ -17,7 +17,7 @@ const CTA_MARK: u16 = 8;
 pub(super) const TCP: u8 = 6;
 pub(super) const UDP: u8 = 17;
 
-/// One direction of a connection. Without ports, they are 0.
+/// One direction of a connection. The ports are 0 for a protocol without ports.
 #[derive(Debug)]
 pub(super) struct Tuple {
     pub(super) protocol: u8,
@@ -51,7 +51,8 @@ impl Connection {
     }
 }
 
-/// The numbers are those of `ctattr_tuple`, `ctattr_ip` and `ctattr_l4proto` in `nfnetlink_conntrack.h`.
+/// Parses the tuple attribute `kind`. The attribute numbers are those of `ctattr_tuple`, `ctattr_ip` and
+/// `ctattr_l4proto` in `nfnetlink_conntrack.h`.
 fn tuple(attributes: &[u8], kind: u16) -> Option<Tuple> {
     let tuple = attribute(attributes, kind)?;
     let addresses = attribute(tuple, 1)?;
@@ -74,7 +75,7 @@ fn tuple(attributes: &[u8], kind: u16) -> Option<Tuple> {
     })
 }
 
-/// Deletes the connections that `is_stale` selects. Blocks.
+/// Deletes the connections for which `is_stale` returns true. This call blocks.
 pub(super) fn delete(is_stale: impl Fn(&Connection) -> bool) -> io::Result<()> {
     let mut client = Client::open(libc::NETLINK_NETFILTER)?;
     let mut selected = Vec::new();

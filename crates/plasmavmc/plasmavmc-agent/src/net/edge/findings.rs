@@ -1,4 +1,4 @@
-//! External addresses that do not answer, for `hearth status`.
+//! Diagnoses external addresses that do not respond, for `hearth status`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,14 +11,17 @@ use crate::net::sysctl::read_sysctl;
 pub(in crate::net) struct Report {
     pub(in crate::net) findings: Vec<HostFinding>,
     pub(in crate::net) uplinks: BTreeSet<String>,
-    /// The node has a load balancer, or may have to take one over.
+    /// Whether the node has a load balancer, or may have to take one over.
     pub(in crate::net) has_balancers: bool,
 }
 
 impl State {
-    /// The addresses of load balancers that cannot reach a backend's node, with the bridge that both are on. With
-    /// `bridge-nf-call-iptables`, the kernel bridges such a translated packet instead of routing it, and never back out of the same
-    /// port. Health checks start on the node, so they still pass.
+    /// Returns the address of each load balancer that cannot reach a backend's node, with the bridge that
+    /// both are on.
+    ///
+    /// With `bridge-nf-call-iptables`, the kernel bridges such a translated packet instead of routing it, and
+    /// a bridge never sends a packet back out of the port on which it arrived. Health checks originate on the
+    /// node, so they still pass.
     async fn blocked_by_bridges(&self) -> BTreeMap<String, String> {
         let mut blocked = BTreeMap::new();
         if self.plan.addresses.is_empty()

@@ -1,8 +1,8 @@
-//! Decides which tracked connections a change of the rules makes stale. The kernel translates a connection as it did its first
-//! packet, whatever the rules say by now.
+//! Decides which tracked connections become stale when the rules change. The kernel keeps translating a
+//! connection as it translated its first packet, regardless of the current rules.
 //!
-//! Connections are deleted after the new rules are in place, or the old rules would track them again. By then the new rules may
-//! have translated connections of their own, and those must stay.
+//! Connections are deleted after the new rules are in place, because otherwise the old rules would track them
+//! again. By then the new rules may already have translated new connections, which must be preserved.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -12,13 +12,13 @@ use super::plan::Ports;
 use super::setup::{Destination, Setup, Translation};
 use crate::net::layout;
 
-/// The connections to an address, and those whose source was translated to it.
+/// Matches the connections to an address, and those whose source was translated to that address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Filter {
     address: IpAddr,
     /// `None`: all ports and protocols.
     ports: Option<Ports>,
-    /// Only those that were sent on to this endpoint.
+    /// If set, only connections that were forwarded to this endpoint match.
     endpoint: Option<SocketAddr>,
 }
 
@@ -57,16 +57,16 @@ impl Filter {
     }
 }
 
-/// Where the rules send the connections of a filter.
+/// The destination to which the rules translate the connections that match `filter`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Target {
     filter: Filter,
     address: IpAddr,
     /// `None`: the port is not translated.
     port: Option<u16>,
-    /// A guest's network. Private networks may use the same addresses.
+    /// The guest's network, which is needed because private networks may use the same addresses.
     network: Option<u16>,
-    /// Any change of a guest's translation makes it another target.
+    /// Included so that any change to a guest's translation yields a different target.
     translation: Option<Translation>,
 }
 
@@ -94,16 +94,16 @@ impl Target {
         }
         match connection.translated_destination() {
             Some(destination) => is_target(destination),
-            // On its way into the hairpin.
+            // The connection is entering the hairpin, so only its source has been translated.
             None => connection.translated_source().map(|source| source.ip()) == Some(self.filter.address),
         }
     }
 }
 
-/// The connections that a set of rules stands for.
+/// A summary of the connections that a set of rules translates.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Flows {
-    /// The connections of a part are stale when the part appears or disappears.
+    /// The connections that match an entry's filter may be stale when the entry is added or removed.
     parts: BTreeSet<(Filter, Option<Translation>)>,
     targets: BTreeSet<Target>,
 }
@@ -166,7 +166,8 @@ impl Flows {
                 network: None,
                 translation: None,
             });
-            // TCP connections to an unhealthy backend may finish. UDP flows never would, so they are moved.
+            // TCP connections to an unhealthy backend are allowed to finish. UDP flows never finish, so they
+            // are deleted, which moves them to another backend.
             if is_udp {
                 let endpoint = Some(*endpoint);
                 self.parts.insert((Filter { endpoint, ..filter }, None));
@@ -174,7 +175,8 @@ impl Flows {
         }
     }
 
-    /// Selects the connections that are stale once `new` has replaced these rules. `None` if there can be none.
+    /// Returns a predicate for the connections that are stale once `new` has replaced these rules, or `None`
+    /// if there can be none.
     pub(super) fn stale_after(&self, new: &Self) -> Option<impl Fn(&Connection) -> bool + use<>> {
         let changed = Vec::from_iter(self.parts.symmetric_difference(&new.parts).map(|part| part.0));
         if changed.is_empty() {
@@ -225,7 +227,8 @@ mod tests {
         }
     }
 
-    /// `connection` has the source and destination before translation, and then after it. It is of network 1.
+    /// Whether replacing `old` with `new` makes a connection of network 1 stale. `connection` lists the
+    /// source and destination before translation, and then after translation.
     fn is_stale(old: &[Translation], new: &[Translation], connection: &str) -> bool {
         let [old, new] = [old, new].map(|translations| {
             Flows::of(&Setup {
@@ -294,7 +297,7 @@ mod tests {
             for new in [whole("b", "10.0.0.5"), forward(80)] {
                 assert!(is_stale(&old, &[new], connection), "{connection}");
             }
-            // After a repair or a failed change, the old rules are not known.
+            // After a repair or a failed change, the old rules are unknown.
             for network in [0, 2] {
                 let to = Destination {
                     network,

@@ -1,7 +1,8 @@
 //! A veth pair through which the node and its guests reach the node's own external addresses.
 //!
-//! Those addresses are routed into one end. A packet is treated like any that leaves the node, and comes out of the other end
-//! like any from outside. So security groups and private networks need no special case for it.
+//! These addresses are routed into one end of the pair. On the way in, a packet is treated like any packet
+//! that leaves the node; on the way out of the other end, like any packet from outside. Security groups and
+//! private networks therefore need no special case for it.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -19,20 +20,21 @@ use crate::net::host::forwarding_setting;
 use crate::net::sysctl::write_sysctl;
 
 pub(super) const PREFIX: &str = crate::net::layout::HAIRPIN_PREFIX;
-/// Both ends have it: without ARP, a device sends to its own MAC address.
+/// The MAC address of both ends. They share it because a device with ARP disabled sends frames to its own MAC
+/// address.
 const MAC: [u8; 6] = [0x02, 0x48, 0x48, 0x48, 0x48, 0x48];
-/// Unused, but the loose reverse-path filter drops everything on a device without an address.
+/// Carries no traffic, but the loose reverse-path filter drops everything on a device without an address.
 const EXIT_ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 72, 72);
 /// The largest MTU of a guest.
 const MTU: u32 = 9000;
-/// Not 0, so that no route of the administrator's is replaced.
+/// Route metric. It is not 0, so that the administrator's routes are not replaced.
 const METRIC: u32 = 72;
 
 #[derive(Debug, Clone)]
 pub(super) struct Hairpin {
     /// The end that packets are routed into.
     pub(super) entry: String,
-    /// The end that they come out of.
+    /// The end that packets come out of.
     pub(super) exit: String,
 }
 
@@ -69,7 +71,7 @@ impl Hairpin {
         }
     }
 
-    /// Routes exactly these addresses into the pair, which exists only while there are any.
+    /// Routes exactly these addresses into the pair. The pair is deleted if there are none.
     pub(super) async fn set(
         &self,
         netlink: &Handle,
@@ -86,7 +88,8 @@ impl Hairpin {
         for device in [&self.entry, &self.exit] {
             write_sysctl(&forwarding_setting(device), "1")?;
         }
-        // The sources of what comes out are routed to the other end. Loose mode overrides a strict `all`.
+        // Packets that come out of the exit have source addresses that are routed to the entry, so the strict
+        // reverse-path filter would drop them. Loose mode on the device overrides a strict `all` setting.
         write_sysctl(&format!("net/ipv4/conf/{}/rp_filter", self.exit), "2")?;
         let entry = index(&self.entry)?;
         for address in addresses.difference(&routed) {

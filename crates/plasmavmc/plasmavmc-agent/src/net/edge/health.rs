@@ -20,7 +20,7 @@ const MAX_STATUS_LINE_BYTES: u64 = 256;
 
 /// A load balancer's address and one of its VMs.
 pub(super) type BackendId = (IpAddr, VmId);
-/// The backends that have been checked; for an unhealthy one, why.
+/// The health of each backend that has been checked, with the reason if it is unhealthy.
 pub(super) type Health = BTreeMap<BackendId, Result<(), String>>;
 
 /// How one backend is checked.
@@ -43,7 +43,7 @@ impl Results {
     }
 }
 
-/// Runs one task for each backend.
+/// Runs one health check task for each backend.
 #[derive(Debug, Default)]
 pub(super) struct Checker {
     running: BTreeMap<BackendId, (Probe, DropGuard)>,
@@ -51,7 +51,7 @@ pub(super) struct Checker {
 }
 
 impl Checker {
-    /// Notified when a backend's health changes.
+    /// Returns a handle that is notified when a backend's health changes.
     pub(super) fn changed(&self) -> Arc<Notify> {
         self.results.changed.clone()
     }
@@ -85,12 +85,12 @@ impl Checker {
     }
 }
 
-/// When a backend is checked, and what follows from the results. It reads no clock.
+/// Schedules a backend's checks and tracks their results. The caller supplies the time.
 #[derive(Debug)]
 struct Schedule<'a> {
     check: &'a Check,
     tracker: HealthTracker,
-    /// The next check begins then, or when the one before it has ended.
+    /// When the next check starts, unless the previous one is still running.
     due: Instant,
 }
 
@@ -119,6 +119,7 @@ impl<'a> Schedule<'a> {
     }
 }
 
+/// Checks a backend periodically, and records each change of its health in `results`.
 async fn repeat(id: BackendId, probe: Probe, results: Arc<Results>) {
     let check = &probe.check;
     let mut schedule = Schedule::new(check, Instant::now());
@@ -131,7 +132,7 @@ async fn repeat(id: BackendId, probe: Probe, results: Arc<Results>) {
         };
         let healthy = schedule.end(result.is_ok());
         let mut health = results.lock();
-        // The first reason is kept, so that a changing one causes no reports.
+        // Keep the first failure reason, so that a varying reason does not trigger new status reports.
         if healthy == result.is_ok() && health.get(&id).is_none_or(|known| known.is_ok() != healthy) {
             tracing::info!(load_balancer = %id.0, vm = %id.1, ?result, "backend health changed");
             health.insert(id, result);
@@ -176,7 +177,8 @@ mod tests {
 
     use super::*;
 
-    /// On a virtual clock: how long a backend stays healthy after it has died at `death`. A silent one lets checks time out.
+    /// Simulates how long a backend is still considered healthy after it fails at `death`. With `is_silent`,
+    /// checks time out instead of failing immediately.
     fn time_to_leave(check: &Check, death: Duration, is_silent: bool) -> Duration {
         let mut now = Instant::now();
         let mut schedule = Schedule::new(check, now);

@@ -1,4 +1,5 @@
-//! The ports on which the host's own programs listen (`proc_net(5)`). A port forward must not take one of them.
+//! Lists the ports on which the host's own programs listen (`proc_net(5)`). A port forward must not shadow
+//! one of them.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -36,7 +37,7 @@ fn parse(line: &str, udp: bool) -> Option<Listener> {
         Some(ipv6) => IpAddr::from(*ipv6).to_canonical(),
         None => IpAddr::from(*bytes.first_chunk::<4>()?),
     };
-    // Unconnected, or listening.
+    // State `07` is an unconnected UDP socket, and `0A` is a listening TCP socket.
     let listens = state == if udp { "07" } else { "0A" };
     listens.then(|| Listener {
         udp,

@@ -4,8 +4,8 @@
 //! plan, active ports, health ──> Setup ──> nftables, hairpin routes, conntrack, ARP and NDP, health checks, status
 //! ```
 //!
-//! A floating IP is served where its port is active, so it moves in the same step as its guest. Nothing exists on the host
-//! while the plan is empty.
+//! A floating IP is served on the node where its port is active, so it moves together with its guest. While
+//! the plan is empty, this module has no tables or devices on the host.
 
 mod conntrack;
 mod findings;
@@ -44,7 +44,7 @@ use plan::Plan;
 use responder::Claims;
 use setup::{ActivePort, Inputs, Setup};
 
-/// The node's external addresses. Clones share them.
+/// Serves the node's external addresses. Clones share the same state.
 #[derive(Debug, Clone)]
 pub(crate) struct Edge {
     state: Arc<Mutex<State>>,
@@ -62,19 +62,21 @@ struct State {
     /// The node's cluster address.
     own: Option<IpAddr>,
     hubs: BTreeSet<IpAddr>,
+    /// The plan as the control plane sent it; `plan` is its validated form.
     given: EdgePlan,
     plan: Plan,
-    /// By tap.
+    /// The active ports, by tap.
     ports: BTreeMap<String, ActivePort>,
     checker: Checker,
     stored: store::Contents,
     /// The script that was applied last.
     script: Option<String>,
-    /// `None` until the first setup: an earlier agent's connections are left alone.
+    /// The flows of the rules that were applied last. `None` after a restart until the first setup, so that
+    /// the connections from the previous agent process are preserved.
     flows: Option<Flows>,
-    /// The host may have tables or devices for external addresses.
+    /// Whether the host may have tables or devices for external addresses.
     in_use: bool,
-    /// The interfaces of its addresses, and of those that it may have to take over.
+    /// The uplink interface of each address that the node serves or may have to take over.
     uplinks: BTreeMap<IpAddr, String>,
 }
 
@@ -105,7 +107,8 @@ impl Edge {
         }
     }
 
-    /// Continues what an earlier agent has stored, and keeps the host current. `own` is the node's cluster address.
+    /// Resumes from the state stored by a previous agent process, and starts the task that reacts to health
+    /// changes and answers ARP and NDP. `own` is the node's cluster address.
     pub(super) async fn start(&self, own: Option<IpAddr>, hubs: &[String]) {
         let mut state = self.state.lock().await;
         state.own = own;
@@ -143,18 +146,18 @@ impl Edge {
             });
     }
 
-    /// Follows the host's interfaces, routes and listening ports.
+    /// Reconciles with the host's current interfaces, routes and listening ports.
     pub(super) async fn check(&self) {
         self.reconcile(&mut *self.state.lock().await).await;
     }
 
-    /// Whether it has tables, or will continue those of an earlier agent.
+    /// Whether this module has tables on the host, or will take over those of a previous agent process.
     pub(super) async fn is_used(&self) -> bool {
         let state = self.state.lock().await;
         state.in_use || state.path.exists()
     }
 
-    /// Writes the tables again, and deletes the connections that were tracked without them.
+    /// Rewrites the tables, and deletes the connections that were tracked while they were missing.
     pub(super) async fn restore_rules(&self) {
         let mut state = self.state.lock().await;
         state.script = None;
@@ -207,7 +210,8 @@ impl Edge {
         }
     }
 
-    /// A failure never stops a guest: it is reported, and tried again by [`Self::check`].
+    /// Applies the plan to the host, and publishes the resulting claims and status. A failure never stops a
+    /// guest: it is reported in the status, and [`Self::check`] retries.
     async fn reconcile(&self, state: &mut State) {
         if state.plan.is_empty() && !state.in_use {
             return;
@@ -219,7 +223,7 @@ impl Edge {
             let addresses = state.plan.addresses.iter();
             let problems =
                 addresses.map(|entry| (entry.address, format!("the node cannot set it up: {error}")));
-            // What is announced stays, unless the plan no longer has it.
+            // Keep announcing the current addresses, except those that are no longer in the plan.
             let mut announced = self.claims.borrow().addresses.clone();
             announced.retain(|address, _| state.plan.addresses.iter().any(|entry| entry.address == *address));
             Setup {
@@ -280,12 +284,13 @@ impl State {
         };
         let setup = Setup::of(&self.plan, &inputs);
         let script = rules::script(&self.table, &setup, &self.hairpin, self.own);
-        // The file exists for as long as anything may be left on the host.
+        // Persist before changing the host, so that the file exists whenever a crash could leave rules or
+        // devices behind.
         if !self.plan.is_empty() {
             self.persist();
         }
         if self.script.as_ref() != Some(&script) {
-            // Tables that this agent has not written may have further chains.
+            // Tables that this process has not written may contain other chains, so remove them first.
             let removal = self.script.is_none().then(|| rules::removal(&self.table));
             table::apply(&(removal.unwrap_or_default() + &script)).await?;
             self.script = Some(script);
@@ -313,7 +318,7 @@ impl State {
             return;
         }
         let contents = (self.given.clone(), self.ports.clone());
-        // A full disk must not keep addresses off the network.
+        // Only log a failure: a full disk must not take addresses off the network.
         match store::write(&self.path, &contents) {
             Ok(()) => self.stored = contents,
             Err(error) => tracing::warn!(%error, "cannot store the external addresses"),
@@ -352,7 +357,7 @@ impl State {
     }
 }
 
-/// Removes what a stopped agent has left on the host.
+/// Removes the hairpin devices and tables that a stopped agent has left on the host.
 pub(super) async fn restore_host(netlink: &Handle, node: &str) -> Result<(), NetError> {
     Hairpin::of(node).remove(netlink).await?;
     table::apply(&rules::removal(&rules::table_name(node))).await

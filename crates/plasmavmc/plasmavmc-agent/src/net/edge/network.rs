@@ -1,4 +1,4 @@
-//! The host's interfaces and routes, as far as external addresses depend on them.
+//! A snapshot of the host's interfaces and routes, limited to what external addresses depend on.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -36,11 +36,13 @@ struct Route {
 pub(super) struct HostNetwork {
     links: BTreeMap<String, LinkAddr>,
     routes: Vec<Route>,
+    /// The host's own addresses, excluding those of the agent's devices.
     own: BTreeSet<IpAddr>,
-    /// Also of interfaces that are down, which have no routes.
+    /// The IPv4 subnet of each interface, including interfaces that are down and so have no routes.
     subnets: Vec<(IpNet, String)>,
     pub(super) devices: Links,
-    /// Network managers remove the addresses of an interface that has lost its carrier.
+    /// The last known uplink of each external address. It is needed because network managers remove the
+    /// addresses of an interface that has lost its carrier.
     pub(super) last_uplinks: BTreeMap<IpAddr, String>,
 }
 
@@ -59,7 +61,8 @@ fn ip(address: &RouteAddress) -> Option<IpAddr> {
     }
 }
 
-/// `any` is the unspecified address of the route's family.
+/// Parses a route, or returns `None` unless it is a unicast route of the main table. `any` is the unspecified
+/// address of the route's family.
 fn route(message: &RouteMessage, any: IpAddr, names: &BTreeMap<usize, &String>) -> Option<Route> {
     let mut destination = any;
     let mut index = None;
@@ -124,7 +127,8 @@ impl HostNetwork {
     fn interfaces() -> nix::Result<Self> {
         let mut host = Self::default();
         for entry in getifaddrs()? {
-            // Projects choose the addresses of their gateways, which must not block another project's floating IP.
+            // Skip the agent's own devices: they carry gateway addresses that projects choose, and these must
+            // not block another project's floating IP.
             let address = entry.address.filter(|_| !layout::is_ours(&entry.interface_name));
             let Some(address) = address else { continue };
             let mask = entry.netmask.and_then(|mask| Some(mask.as_sockaddr_in()?.ip()));
@@ -154,7 +158,8 @@ impl HostNetwork {
             .max_by_key(|route| (route.destination.prefix_len(), std::cmp::Reverse(route.metric)))
     }
 
-    /// Whether the host has `address` itself or routes through it. Translating it would cut the host off.
+    /// Whether `address` is one of the host's own addresses or gateways. Translating such an address would
+    /// cut the host off.
     pub(super) fn depends_on(&self, address: IpAddr) -> bool {
         self.own.contains(&address) || self.routes.iter().any(|route| route.gateway == Some(address))
     }
@@ -163,7 +168,7 @@ impl HostNetwork {
         self.own.contains(&address)
     }
 
-    /// The interface that routes `address`, or would if it were up.
+    /// Returns the interface that routes `address`, or that would if it were up.
     pub(super) fn interface_for(&self, address: IpAddr) -> Option<&str> {
         if let Some(last) = self
             .last_uplinks
@@ -191,7 +196,7 @@ impl HostNetwork {
             .is_some_and(|route| route.gateway.is_none())
     }
 
-    /// The single addresses that are routed to an interface.
+    /// Returns the destinations of the host routes (/32 or /128) through an interface.
     pub(super) fn routed_to(&self, interface: &str) -> BTreeSet<IpAddr> {
         let routes = self.routes.iter().filter(|route| route.interface == interface);
         let destinations = routes.map(|route| route.destination);
@@ -199,7 +204,7 @@ impl HostNetwork {
         singles.map(|net| net.addr()).collect()
     }
 
-    /// Where `address` is announced, or why it cannot be.
+    /// Returns the uplink on which to announce `address`, or the reason why there is none.
     pub(super) fn uplink(&self, address: IpAddr, interface: Option<&str>) -> Result<Uplink, String> {
         let routed = self.interface_for(address);
         let name = interface

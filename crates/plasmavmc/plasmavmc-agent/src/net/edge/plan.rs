@@ -1,4 +1,4 @@
-//! The node's plan of external addresses, validated: everything in it came over the network.
+//! Parses and validates the node's plan of external addresses, which arrives over the network.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
@@ -38,17 +38,15 @@ pub(super) struct Address {
 
 #[derive(Debug)]
 pub(super) enum Role {
+    /// A floating IP that is attached to one NIC.
     Attached(NicId),
-    Forwarded {
-        forwards: Vec<Forward>,
-        announce: bool,
-    },
+    /// An address whose ports are forwarded to NICs.
+    Forwarded { forwards: Vec<Forward>, announce: bool },
+    /// The address of a load balancer.
     Balanced(Balancer),
-    /// Ports of this or another node's own address. Its other ports are left alone.
-    OfNode {
-        forwards: Vec<Forward>,
-        is_own: bool,
-    },
+    /// Forwarded ports of a node's own address, on this node or another. The address's other ports are not
+    /// affected.
+    OfNode { forwards: Vec<Forward>, is_own: bool },
 }
 
 #[derive(Debug)]
@@ -71,7 +69,7 @@ pub(super) struct Balancer {
 pub(super) struct Backend {
     pub(super) vm: VmId,
     pub(super) peer: Option<IpAddr>,
-    /// One for each listener; 0 while it has none.
+    /// The relay port for each listener, or 0 if none is assigned yet.
     pub(super) relay_ports: Vec<u16>,
     pub(super) check_relay_port: u16,
 }
@@ -105,7 +103,7 @@ fn ports(udp: bool, first: u32, last: u32) -> Option<Ports> {
     (first <= last).then_some(Ports { udp, first, last })
 }
 
-/// Empty text is a valid `None`; the outer `None` means invalid.
+/// Parses an optional field. Returns `Some(None)` for empty text, and `None` for invalid text.
 fn optional<T>(text: &str, parse: impl FnOnce(&str) -> Option<T>) -> Option<Option<T>> {
     if text.is_empty() {
         Some(None)
@@ -212,7 +210,7 @@ fn relay(relay: &EdgeRelay) -> Option<Relay> {
 }
 
 impl Plan {
-    /// An entry that is invalid is left out, and the others count.
+    /// Parses a plan. Invalid entries are skipped, and the others still apply.
     pub(super) fn parse(given: &EdgePlan) -> Self {
         let plan = Self {
             addresses: given

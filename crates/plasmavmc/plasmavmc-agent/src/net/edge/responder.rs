@@ -1,7 +1,9 @@
-//! Announces external addresses and answers for them, by ARP (RFC 826, RFC 5227) and neighbor discovery (RFC 4861).
+//! Announces external addresses and answers requests for them, using ARP (RFC 826, RFC 5227) and neighbor
+//! discovery (RFC 4861).
 //!
-//! The agent answers, not the kernel, so a node whose agent is dead cannot keep an address that has moved. A node that has lost
-//! its lease goes on answering, because the control plane may just be down, until it hears another node announce the address.
+//! The agent responds instead of the kernel, so a node whose agent is dead cannot hold on to an address that
+//! has moved. A node that has lost its lease keeps responding, because the control plane may merely be down.
+//! It stops when another node announces the address.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,15 +23,16 @@ use crate::net::async_socket;
 
 const ARP: [u8; 2] = [0x08, 0x06];
 const IPV6: [u8; 2] = [0x86, 0xdd];
-/// Ethernet and IPv4, with the lengths of their addresses.
+/// The start of an ARP header: hardware type Ethernet, protocol type IPv4, and their address lengths.
 const ARP_FORMAT: [u8; 6] = [0, 1, 8, 0, 6, 4];
 const ICMPV6: u8 = 58;
 const SOLICITATION: u8 = 135;
 const ADVERTISEMENT: u8 = 136;
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
-/// A frame for another host or VLAN.
+/// The packet type of a frame for another host or VLAN.
 const PACKET_OTHERHOST: u8 = 3;
-/// Pauses between the first announcements of an address: its previous node may still answer for a moment.
+/// Delays between the first announcements of an address. They are repeated because the previous node may
+/// still respond briefly.
 const BURST: [Duration; 4] = [
     Duration::from_millis(200),
     Duration::from_millis(800),
@@ -37,7 +40,8 @@ const BURST: [Duration; 4] = [
     Duration::from_secs(2),
 ];
 const INTERVAL: Duration = Duration::from_secs(10);
-/// How long a node with its lease must not have heard the other node before it answers again.
+/// How long the other host must be silent before a node that holds its lease resumes responding for an
+/// address.
 const YIELD: Duration = Duration::from_secs(25);
 /// Classic BPF that passes only neighbor solicitations and advertisements.
 const NDP_FILTER: [SockFilter; 7] = [
@@ -50,36 +54,39 @@ const NDP_FILTER: [SockFilter; 7] = [
     SockFilter::new(0x06, 0, 0, 0),   // drop
 ];
 
-/// What the responder is to do.
+/// The addresses that the responder serves, and whether this node's claim to them is confirmed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Claims {
     pub(super) addresses: BTreeMap<IpAddr, Uplink>,
-    /// The node holds its lease in Chainfire.
+    /// Whether the node holds its lease in Chainfire.
     pub(super) has_lease: bool,
-    /// The addresses are from the control plane, not from the file of an earlier agent.
+    /// Whether the addresses come from the control plane, rather than from the file of a previous agent
+    /// process.
     pub(super) is_current: bool,
 }
 
+/// The announcement state of one address.
 #[derive(Debug)]
 struct Claim {
     uplink: Uplink,
     announcements: usize,
     due: Instant,
-    /// When another host was last heard with this address, since this node yielded to it.
+    /// When another host last announced this address. While this is set, the node does not respond for the
+    /// address.
     rival_heard: Option<Instant>,
     /// Keeps the interface in the solicited-node multicast group.
     _membership: Option<Socket>,
 }
 
-/// A host on the link.
+/// The MAC and IP address of a host on the link.
 type Station = ([u8; 6], IpAddr);
 
-/// What a frame says.
+/// A parsed ARP or neighbor discovery message.
 #[derive(Debug, PartialEq, Eq)]
 enum Message {
-    /// A host asks who has an address.
+    /// A request for the MAC address of `target`.
     Request { from: Station, target: IpAddr },
-    /// A host says that it has an address.
+    /// A reply or announcement, in which a host claims an address.
     Reply(Station),
 }
 
@@ -114,7 +121,7 @@ fn parse(frame: &[u8]) -> Option<Message> {
     }
 }
 
-/// The frame that says that `address` has `mac`: to one host, or to all.
+/// Builds the frame that maps `address` to `mac`: a reply to the host `to`, or an announcement to all hosts.
 fn reply(mac: [u8; 6], address: IpAddr, to: Option<Station>) -> Vec<u8> {
     match (address, to) {
         (IpAddr::V4(own), Some((to_mac, IpAddr::V4(to)))) => arp_reply((mac, own), (to_mac, to), to_mac),
@@ -139,7 +146,7 @@ fn arp_reply(sender: ([u8; 6], Ipv4Addr), target: ([u8; 6], Ipv4Addr), to: [u8; 
 }
 
 fn advertisement((mac, own): ([u8; 6], Ipv6Addr), (to_mac, to): ([u8; 6], Ipv6Addr)) -> Vec<u8> {
-    // "Override", and "solicited" unless it goes to all.
+    // Set the override flag, and also the solicited flag unless the destination is multicast.
     let flags = if to.is_multicast() { 0x20 } else { 0x60 };
     let addresses = [own.octets(), to.octets()].concat();
     let body = [&[flags, 0, 0, 0][..], &own.octets(), &[2, 1], &mac].concat();
@@ -169,7 +176,7 @@ fn packet_socket(ethertype: [u8; 2]) -> io::Result<AsyncFd<Socket>> {
     async_socket::register(socket)
 }
 
-/// The next message, with the index of the interface that it came from.
+/// Waits for the next message. Also returns the index of the interface on which it arrived.
 async fn receive(socket: &AsyncFd<Socket>) -> io::Result<(usize, Message)> {
     let mut buffer = [0; 128];
     loop {
@@ -227,7 +234,7 @@ impl Claim {
     }
 }
 
-/// Serves the claims until their sender is dropped. It has sockets only while there are addresses.
+/// Serves the claims until their sender is dropped. Sockets are open only while there are addresses.
 pub(super) async fn run(mut claims: watch::Receiver<Claims>) {
     while claims
         .wait_for(|claims| !claims.addresses.is_empty())
@@ -245,6 +252,8 @@ async fn serve(claims: &mut watch::Receiver<Claims>) -> io::Result<()> {
     let arp = packet_socket(ARP)?;
     let ndp = packet_socket(IPV6)?;
     let mut held = BTreeMap::<IpAddr, Claim>::new();
+    // Only a node with its lease and a current plan announces addresses. Otherwise it just answers requests,
+    // and yields to any other host that announces the address.
     let mut is_confirmed = false;
     claims.mark_changed();
     loop {

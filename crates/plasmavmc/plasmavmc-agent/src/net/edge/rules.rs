@@ -1,8 +1,9 @@
 //! The nftables tables of external addresses.
 //!
-//! Destinations are translated before the guests' table judges a packet and sources after it, so security groups see the
-//! client's address. A floating IP keeps ports, so any node translates a connection the same way: after a live migration,
-//! connection tracking picks it up from whichever side sends first.
+//! Destinations are translated before the guests' table filters a packet, and sources after it, so security
+//! groups see the client's address. A floating IP preserves port numbers, so every node translates a
+//! connection the same way. After a live migration, connection tracking therefore picks the connection up
+//! from whichever side sends first.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -22,7 +23,7 @@ pub(super) fn table_name(node: &str) -> String {
     format!("{}.edge", table::name_of(node))
 }
 
-/// Removes the tables, whether or not they exist.
+/// Returns nft commands that remove the tables, and succeed even if the tables do not exist.
 pub(super) fn removal(table: &str) -> String {
     FAMILIES
         .map(|family| format!("add table {family} {table}\ndelete table {family} {table}\n"))
@@ -39,7 +40,7 @@ fn set(items: impl IntoIterator<Item = impl Display>) -> String {
 }
 
 impl Ports {
-    /// `side` is `sport` or `dport`.
+    /// Returns the nft expression that matches these ports. `side` is `sport` or `dport`.
     fn matching(self, side: &str) -> String {
         let Self { udp, first, last } = self;
         let protocol = if udp { "udp" } else { "tcp" };
@@ -50,7 +51,7 @@ impl Ports {
         }
     }
 
-    /// The translation to `address`. A range keeps its ports.
+    /// Returns the NAT target for `address` and `port`. For a port range, only the address is translated.
     fn translated(self, address: IpAddr, port: u16) -> String {
         if self.first == self.last {
             SocketAddr::new(address, port).to_string()
@@ -61,7 +62,8 @@ impl Ports {
 }
 
 impl Destination {
-    /// Sets the mark, of `ct` or `meta`, that selects a private network's routing table.
+    /// Returns the statement that sets the mark which selects a private network's routing table. `of` is `ct`
+    /// or `meta`.
     fn marking(&self, of: &str) -> String {
         match self.network {
             0 => String::new(),
@@ -69,7 +71,7 @@ impl Destination {
         }
     }
 
-    /// Matches what the guest sends to the outside.
+    /// Returns the expression that matches the guest's packets to the outside.
     fn outbound(&self) -> String {
         let tap = &self.tap;
         let ip = family(self.address.addr());
@@ -86,15 +88,16 @@ impl Destination {
 struct Chains {
     screen: Vec<String>,
     handoff: Vec<String>,
-    /// ICMP errors that belong to no connection here, such as those of path MTU discovery.
+    /// Rules that copy ICMP errors to other nodes if they belong to no connection here, such as those of path
+    /// MTU discovery.
     handoff_errors: BTreeSet<String>,
     destinations: Vec<String>,
-    /// The node's connections to its own address, which take no hairpin.
+    /// DNAT rules for the node's connections to its own address, which bypass the hairpin.
     local_destinations: Vec<String>,
     invalid_in: Vec<String>,
     invalid_out: Vec<String>,
     sources: Vec<String>,
-    /// After `sources`, so that a guest's own floating IP wins.
+    /// Evaluated after `sources`, so that a guest's own floating IP takes precedence.
     node_sources: BTreeSet<String>,
     forward: BTreeSet<String>,
 }
@@ -121,7 +124,8 @@ impl Chains {
                         "ip daddr {address} {selector} {marks}dnat ip to {target}"
                     ));
                 }
-                // After a migration the guest may be the first to send.
+                // After a migration the guest may send first, so its packets of existing connections need an
+                // explicit source translation.
                 let last = target_port.saturating_add(ports.last - ports.first);
                 let from = Ports {
                     first: *target_port,
@@ -139,7 +143,8 @@ impl Chains {
                 // `dup` lowers the TTL without checking it, and two nodes may briefly disagree about where a guest is.
                 self.handoff
                     .push(format!("{selector} ip ttl > 1 dup to {peer} drop"));
-                // Only from the node that gets them first, or the nodes would copy them to each other.
+                // Only the node that receives the errors first copies them. Otherwise the nodes would copy
+                // them back and forth.
                 if setup.announced.contains_key(address) || setup.own.contains(address) {
                     let errors = "ct state invalid icmp type destination-unreachable ip ttl > 1";
                     self.handoff_errors
@@ -183,7 +188,7 @@ impl Chains {
                 to,
                 target_port,
             } => {
-                // Not only this node's hairpin: a machine may run several agents.
+                // Match any hairpin device, not only this node's, because a host may run several agents.
                 let from = peer.map_or_else(
                     || format!("iifname \"{}*\"", hairpin::PREFIX),
                     |peer| format!("ip saddr {peer}"),
@@ -207,7 +212,8 @@ impl Chains {
             to.marking("ct")
         ));
         self.sources.push(format!("{outbound} snat {ip} to {address}"));
-        // Tracking picks a connection up only from an ACK, so a FIN or RST that comes first is translated without it.
+        // Conntrack picks up an existing connection only from an ACK. A FIN or RST that arrives first is
+        // invalid, so it is translated statelessly.
         self.invalid_in.push(format!(
             "{ip} daddr {address} {}{ip} daddr set {guest} accept",
             to.marking("meta")
@@ -232,7 +238,7 @@ fn chain(name: &str, hook: &str, rules: impl IntoIterator<Item = String>) -> Str
     format!("chain {name} {{\n{header}{}\n}}\n", rules.join("\n"))
 }
 
-/// The script that replaces the rules in one transaction. `own` is the node's cluster address.
+/// Returns the script that replaces the rules in one transaction. `own` is the node's cluster address.
 pub(super) fn script(table: &str, setup: &Setup, hairpin: &Hairpin, own: Option<IpAddr>) -> String {
     if setup.addresses.is_empty() && setup.translations.is_empty() {
         return removal(table);
@@ -246,7 +252,8 @@ pub(super) fn script(table: &str, setup: &Setup, hairpin: &Hairpin, own: Option<
         .iter()
         .filter(|address| address.is_ipv4())
         .collect();
-    // With proxy ARP, the kernel would answer for what is routed into the hairpin.
+    // Drop ARP requests for these addresses: with proxy ARP, the kernel would answer them because they are
+    // routed into the hairpin.
     let silence =
         (!ipv4.is_empty()).then(|| format!("arp operation request arp daddr ip {} drop", set(ipv4)));
     let handoff = [FROM_GUESTS.to_owned(), "ct direction reply return".to_owned()].into_iter();

@@ -1,4 +1,4 @@
-//! Turns the plan, the node's active ports and the backends' health into what the kernel has to do.
+//! Computes the desired kernel state from the plan, the node's active ports and the backends' health.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -34,32 +34,34 @@ pub(super) struct Destination {
     pub(super) network: u16,
 }
 
-/// What happens to packets for an external address. Rules are written in this order, so a floating IP wins over a forward.
+/// How packets for an external address are translated. Rules are written in the order of the variants, so a
+/// floating IP takes precedence over a port forward.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Translation {
-    /// One to one, in both directions.
+    /// One-to-one NAT of the whole address, in both directions.
     Whole { address: IpAddr, to: Destination },
-    /// Ports go to a guest here.
+    /// Forwards ports to a guest on this node.
     Forward {
         address: IpAddr,
         ports: Ports,
         to: Destination,
         target_port: u16,
     },
-    /// Ports go, unchanged, to the node that has the guest. That node replies to the client directly.
+    /// Passes packets unchanged to the node that runs the guest. That node replies to the client directly.
     Handoff {
         address: IpAddr,
         ports: Ports,
         peer: IpAddr,
     },
-    /// A port of a load balancer goes to the relays of its healthy backends.
+    /// Distributes a load balancer's port among the relays of its healthy backends.
     Listener {
         address: IpAddr,
         ports: Ports,
         endpoints: Vec<SocketAddr>,
         sources: Vec<Ipv4Net>,
     },
-    /// A relay port of `address` goes to a backend here: for `peer`, or else for the hairpin.
+    /// Forwards a relay port of `address` to a backend on this node. It accepts traffic from `peer`, or from
+    /// the hairpin if `peer` is `None`.
     Relay {
         address: IpAddr,
         peer: Option<IpAddr>,
@@ -69,12 +71,13 @@ pub(super) enum Translation {
     },
 }
 
+/// The desired state of the node's external addresses.
 #[derive(Debug, Default)]
 pub(super) struct Setup {
     /// The addresses that this node translates.
     pub(super) addresses: BTreeSet<IpAddr>,
     pub(super) translations: BTreeSet<Translation>,
-    /// The relays that accept this node's connections, and so must be closed to its guests.
+    /// The relays that accept this node's connections, and that must therefore be blocked for its guests.
     pub(super) relays: BTreeSet<SocketAddr>,
     pub(super) announced: BTreeMap<IpAddr, Uplink>,
     pub(super) probes: BTreeMap<BackendId, Probe>,
@@ -82,24 +85,26 @@ pub(super) struct Setup {
     pub(super) problems: BTreeMap<IpAddr, String>,
     /// The node's own addresses that have port forwards.
     pub(super) own: BTreeSet<IpAddr>,
-    /// The addresses that the node could not announce, and the interfaces that it would use for any.
+    /// The addresses that the node would be unable to announce.
     pub(super) unreachable: BTreeSet<IpAddr>,
+    /// The interface that the node uses, or would use, for each address.
     pub(super) uplinks: BTreeMap<IpAddr, String>,
 }
 
 /// What a [`Setup`] depends on besides the plan.
 pub(super) struct Inputs<'a> {
-    /// By tap.
+    /// The active ports, by tap.
     pub(super) ports: &'a BTreeMap<String, ActivePort>,
     pub(super) host: &'a HostNetwork,
     pub(super) listeners: &'a [Listener],
-    /// This node's cluster address, if the cluster has several machines.
+    /// This node's cluster address, if the cluster has several hosts.
     pub(super) own: Option<IpAddr>,
     pub(super) hubs: &'a BTreeSet<IpAddr>,
     pub(super) health: Health,
 }
 
 impl Inputs<'_> {
+    /// Returns a NIC's address in the same family as `like`, if the NIC is active on this node.
     fn destination(&self, nic: NicId, like: IpAddr) -> Option<Destination> {
         let (tap, port) = self.ports.iter().find(|(_, port)| (port.vm, port.index) == nic)?;
         let address = match like {
@@ -113,7 +118,7 @@ impl Inputs<'_> {
         })
     }
 
-    /// This node's address, if it and `peer` are IPv4.
+    /// Returns this node's cluster address, if both it and `peer` are IPv4.
     fn source_for(&self, peer: IpAddr) -> Option<IpAddr> {
         self.own.filter(|own| own.is_ipv4() && peer.is_ipv4())
     }

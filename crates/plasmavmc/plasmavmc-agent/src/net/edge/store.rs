@@ -1,4 +1,5 @@
-//! The plan and its ports on disk, so that a restarted agent leaves connections alone and needs no control plane.
+//! Stores the plan and the active ports, so that a restarted agent preserves connections and does not need
+//! the control plane.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -19,12 +20,12 @@ const FORMAT: Format = Format::new("the node's external addresses", VERSION);
 #[derive(Serialize, Deserialize)]
 struct Record {
     version: u32,
-    /// Protobuf, in hexadecimal.
+    /// The `EdgePlan` as hex-encoded protobuf.
     plan: String,
     ports: BTreeMap<String, ActivePort>,
 }
 
-/// What is stored; the ports are by tap.
+/// The plan, and the active ports by tap.
 pub(super) type Contents = (EdgePlan, BTreeMap<String, ActivePort>);
 
 pub(super) fn read(path: &Path) -> Result<Option<Contents>, NetError> {
@@ -37,7 +38,7 @@ pub(super) fn read(path: &Path) -> Result<Option<Contents>, NetError> {
     Ok(Some((plan, record.ports)))
 }
 
-/// An empty plan leaves no file.
+/// Stores the contents, or removes the file if the plan is empty.
 pub(super) fn write(path: &Path, (plan, ports): &Contents) -> Result<(), NetError> {
     let record = (*plan != EdgePlan::default()).then(|| Record {
         version: VERSION,

@@ -1,8 +1,10 @@
-//! The routing rule that drops guests' unchecked packets. The agents of a machine share it.
+//! The routing rule that drops guests' packets which the firewall has not checked. All agents on a host share
+//! it.
 //!
-//! To protect the host too, it must precede the kernel's rule for the table `local`, which has priority 0. Rules of one priority
-//! apply in the order of their creation, so that rule is added again and its first copy is deleted. Both have the protocol
-//! `kernel`, which systemd-networkd leaves alone.
+//! To protect the host itself too, the rule must precede the kernel's rule for the `local` table, which has
+//! priority 0. Rules of equal priority apply in the order of their creation, so the `local` rule is added
+//! again and its first copy is deleted. Both rules have the protocol `kernel`, which systemd-networkd does
+//! not remove.
 
 use std::io;
 
@@ -52,23 +54,24 @@ fn is_local(rule: &Rule) -> bool {
     rule.priority == 0 && rule.table == LOCAL_TABLE && rule.is_kernels
 }
 
-/// Another agent may have done the same.
+/// Treats one kind of error as success, because another agent may have made the same change.
 fn ignoring(kind: io::ErrorKind, result: io::Result<()>) -> io::Result<()> {
     result.or_else(|error| if error.kind() == kind { Ok(()) } else { Err(error) })
 }
 
-/// Changes nothing if the rule is in its place.
+/// Adds the rule ahead of the `local` rule. Does nothing if it is already in that position.
 pub(super) fn add() -> io::Result<()> {
     let mut client = Client::open(libc::NETLINK_ROUTE)?;
     for family in [IPV4, IPV6] {
         let before = rules(&mut client, family)?;
-        // A family without any rule is not in this kernel.
+        // A family without any rules is not supported by this kernel.
         if !before.is_empty() && !before.iter().any(is_ours) {
             let added = client.change(libc::RTM_NEWRULE, CREATE | EXCLUSIVE, &blackhole(family));
             ignoring(io::ErrorKind::AlreadyExists, added)?;
         }
         if before.iter().take_while(|rule| !is_ours(rule)).any(is_local) {
-            // Each deletion follows an addition, so the host is never without the rule, however agents interleave or die.
+            // Each deletion follows an addition, so the host always has a `local` rule, even if agents run
+            // this concurrently or crash.
             let local = message(family, libc::RT_TABLE_LOCAL, TO_TABLE);
             client.change(libc::RTM_NEWRULE, CREATE, &local)?;
             if rules(&mut client, family)?.into_iter().filter(is_local).count() > 1 {

@@ -1,4 +1,5 @@
-//! The gate's three eBPF programs, and the map that tells them the firewall's generation (`bpf(2)`, RFC 9669).
+//! The gate's three eBPF programs, and the map from which they read the firewall's generation (`bpf(2)`, RFC
+//! 9669).
 
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
@@ -25,7 +26,8 @@ struct Attributes([u32; 2], [u64; 2]);
 /// # Safety
 /// The pointers among the attributes must be valid for what the command reads and writes.
 unsafe fn bpf(command: u32, mut attributes: Attributes) -> io::Result<i32> {
-    // SAFETY: the attributes are valid for their size, and the caller vouches for what they point to.
+    // SAFETY: `attributes` is valid for the size that is passed, and the caller guarantees that its pointers
+    // are valid.
     let result = unsafe {
         libc::syscall(
             libc::SYS_bpf,
@@ -43,7 +45,7 @@ unsafe fn bpf(command: u32, mut attributes: Attributes) -> io::Result<i32> {
 /// # Safety
 /// As for [`bpf`], and the command must return a new file descriptor.
 unsafe fn open(command: u32, attributes: Attributes) -> io::Result<OwnedFd> {
-    // SAFETY: the caller's contract.
+    // SAFETY: the caller guarantees that the pointers are valid and that the result is a new file descriptor.
     unsafe { Ok(OwnedFd::from_raw_fd(bpf(command, attributes)?)) }
 }
 
@@ -51,7 +53,7 @@ fn descriptor(fd: &OwnedFd) -> u32 {
     fd.as_raw_fd().unsigned_abs()
 }
 
-/// An array with one 32-bit value. The attached programs keep it alive while no agent runs.
+/// An eBPF array map with one 32-bit value. The attached programs keep it alive while no agent is running.
 #[derive(Debug)]
 pub(super) struct Map {
     fd: OwnedFd,
@@ -69,16 +71,17 @@ impl Map {
         Self::checked(unsafe { open(MAP_CREATE, Attributes([MAP_TYPE_ARRAY, 4], [size_and_entries, 0])) }?)
     }
 
-    /// The map of a filter that has this [name](Self::filter_name).
+    /// Opens the map of the filter that has this [name](Self::filter_name).
     pub(super) fn of_filter(name: &str) -> Option<Self> {
         let id = name.strip_prefix("hearth-gate-")?.parse().ok()?;
         // SAFETY: there are no pointers, and the command returns a descriptor.
         Self::checked(unsafe { open(MAP_GET_FD_BY_ID, Attributes([id, 0], [0, 0])) }.ok()?).ok()
     }
 
+    /// Wraps a descriptor after verifying that it is an array map with four-byte keys and values.
     fn checked(fd: OwnedFd) -> io::Result<Self> {
         let mut info = [0_u8; 16];
-        // SAFETY: the kernel writes at most the 16 bytes that it is told of.
+        // SAFETY: the kernel writes at most 16 bytes, which is the length of `info`.
         unsafe {
             bpf(
                 OBJ_GET_INFO_BY_FD,
@@ -161,7 +164,7 @@ const PRIORITY: i16 = 32;
 fn load(parts: &[&[Instruction]]) -> io::Result<OwnedFd> {
     let code = parts.concat();
     let count = code.len().try_into().map_err(io::Error::other)?;
-    // The programs call no helper, so they need not declare a license.
+    // The programs call no helper functions, so they need not declare a license.
     let pointers = [code.as_ptr() as u64, c"".as_ptr() as u64];
     // SAFETY: the kernel reads `count` instructions and a C string, and returns a descriptor.
     unsafe { open(PROG_LOAD, Attributes([PROG_TYPE_SCHED_CLS, count], pointers)) }
@@ -172,7 +175,7 @@ pub(super) struct Programs {
     pub(super) map: Map,
     /// Marks a guest's packet as unchecked.
     mark: OwnedFd,
-    /// Drops a packet that still has that mark.
+    /// Drops a packet that is still marked as unchecked.
     drop_marked: OwnedFd,
     /// Passes only ARP, the agent's own frames, and packets with the stamp of this generation or the next.
     require_stamp: OwnedFd,
@@ -211,7 +214,8 @@ impl Programs {
         })
     }
 
-    /// Makes the hook's program its first filter, atomically replacing an earlier one. The qdisc must exist.
+    /// Attaches the program for `hook` as the device's first filter, atomically replacing any previous one.
+    /// The qdisc must exist.
     pub(super) fn attach(&self, index: u32, hook: Hook) -> io::Result<()> {
         const TCA_BPF_FD: u16 = 6;
         const TCA_BPF_FLAGS: u16 = 8;

@@ -1,4 +1,5 @@
-//! Drops guests' traffic while the node's firewall is missing or outdated, also while no agent runs.
+//! Makes the guest firewall fail closed: the gate drops guests' traffic while the node's ruleset is missing
+//! or outdated, even when no agent is running.
 //!
 //! ```text
 //! from a guest:  tc marks the packet ──> nftables clears the mark ──> a routing rule drops what is still marked
@@ -6,12 +7,14 @@
 //! to a guest:                            nftables stamps the packet ──> tc drops what has no stamp
 //! ```
 //!
-//! Marks and stamps carry a generation, which rises with every change of the firewall. The tc filters read it from a map that no
-//! ruleset contains, so a saved ruleset passes nothing once it is outdated. The stamp is the packet's priority: its mark selects the
-//! routing table of ICMP errors.
+//! Marks and stamps carry a generation number, which increases with every change of the firewall. The tc
+//! filters read the current generation from an eBPF map, which is not part of any ruleset. An outdated
+//! ruleset that is loaded from a saved copy therefore passes nothing. The stamp is stored in the packet's
+//! priority, because the mark is needed to select the routing table for ICMP errors.
 //!
-//! After a rollback, an agent that knows rate limits deletes a tap's root and ingress qdiscs and so these filters; it would leave a
-//! `clsact` qdisc. An even older one leaves both the filters and the gate's own tables alone.
+//! The choice of qdiscs matters for downgrades. An older agent that supports rate limits deletes a tap's root
+//! and ingress qdiscs, which removes these filters too; it would not delete a `clsact` qdisc. An even older
+//! agent touches neither the filters nor the gate's own tables.
 
 mod blackhole;
 #[expect(unsafe_code, reason = "`bpf` has no wrapper in nix")]
@@ -29,7 +32,7 @@ use super::{ip, shaping, table};
 use bpf::{Map, Programs};
 
 pub(super) const TABLE_SUFFIX: &str = "gate";
-/// The highest byte of the device group of every agent's taps.
+/// The highest byte of the device group that every agent assigns to its taps.
 const GROUP_PREFIX: u8 = 0x48;
 
 /// The taps whose firewall rules are in place.
@@ -42,25 +45,27 @@ pub(super) struct Ports {
 #[derive(Debug)]
 pub(super) struct Gate {
     table: String,
-    /// The device group of the node's taps. After a failover within one machine, two nodes have rules for the same tap.
+    /// The device group of this node's taps. It identifies a tap's owner: after a failover between agents on
+    /// one host, two nodes have rules for the same tap.
     group: u32,
-    /// Or why this host has none.
+    /// The eBPF programs, or the reason why they cannot be used on this host.
     programs: Result<Programs, String>,
-    /// Of the tables.
+    /// The generation of the gate's tables.
     generation: u16,
-    /// `None`: an earlier agent wrote the tables.
+    /// The ports that the tables admit, or `None` if a previous agent process wrote the tables.
     ports: Option<Ports>,
     /// The families in which the table exists.
     families: BTreeSet<String>,
 }
 
-/// The device group of the node that has this table.
+/// Returns the device group of the node that owns this table.
 pub(super) fn group_of(table: &str) -> u32 {
     let [a, b, c] = ip::digest(table.split_once('.').map_or(table, |(base, _)| base));
     u32::from_be_bytes([GROUP_PREFIX, a, b, c])
 }
 
-/// The chains by which the table of routed ports shows the gate that it exists: they set a packet's priority to the device group.
+/// Returns the chains with which the table of routed ports proves to the gate that it exists: they set a
+/// packet's priority to the device group.
 pub(super) fn proof_of_presence(table: &str) -> String {
     let group = group_of(table);
     let chains =
@@ -82,7 +87,7 @@ fn links() -> Result<Links, NetError> {
     Links::read().map_err(NetError::io("list the network devices"))
 }
 
-/// The taps of a node, whether or not it has rules for them.
+/// Returns the taps of a node, whether or not it has rules for them.
 pub(super) fn taps_of(node: &str) -> Result<Vec<String>, NetError> {
     let own = links()?
         .0
@@ -91,7 +96,7 @@ pub(super) fn taps_of(node: &str) -> Result<Vec<String>, NetError> {
     Ok(own.map(|(name, _)| name).collect())
 }
 
-/// Removes the routing rule, unless an agent of this machine still has a tap.
+/// Removes the blackhole routing rule, unless any agent on this host still has a tap.
 pub(super) fn release() -> Result<(), NetError> {
     if links()?.0.values().any(|link| is_agents(link.group)) {
         return Ok(());
@@ -100,7 +105,8 @@ pub(super) fn release() -> Result<(), NetError> {
 }
 
 impl Gate {
-    /// Continues an earlier agent's gate. The second value is false if the firewall was replaced while no agent ran.
+    /// Takes over the gate of a previous agent process, or creates a new one. The second value is false if
+    /// the ruleset was replaced while no agent was running.
     pub(super) async fn resume(node: &str) -> Result<(Self, bool), NetError> {
         let earlier = taps_of(node)?.into_iter().find_map(|tap| {
             let names = kernel::filters(if_nametoindex(tap.as_str()).ok()?, Hook::Root).ok()?;
@@ -125,7 +131,8 @@ impl Gate {
             .split_whitespace()
             .filter_map(|word| word.strip_prefix("generation_")?.parse().ok())
             .collect();
-        // The earlier agent may have ended between the tables and the map.
+        // The previous agent may have died after writing the tables but before updating the map, so the
+        // tables may be one generation ahead.
         let current = [known, known.wrapping_add(1)]
             .into_iter()
             .find(|generation| written == [*generation]);
@@ -137,24 +144,24 @@ impl Gate {
         Ok((gate, current.is_some()))
     }
 
-    /// Tries the filters on an unused tap, and goes without them if the kernel refuses.
+    /// Tests the filters on an unused tap, and disables the gate if the kernel rejects them.
     pub(super) async fn try_on(&mut self, tap: &str) {
         if let Err(error) = self.attach_filters(tap, None).await {
             self.programs = Err(format!("cannot attach a tc filter: {error}"));
         }
     }
 
-    /// Why the firewall does not fail closed on this host.
+    /// Returns the reason why the firewall cannot fail closed on this host, if any.
     pub(super) fn missing(&self) -> Option<&String> {
         self.programs.as_ref().err()
     }
 
-    /// Whether a tap in this device group belongs to another agent of the machine.
+    /// Whether a tap in this device group belongs to another agent on this host.
     pub(super) fn is_anothers(&self, group: u32) -> bool {
         is_agents(group) && group != self.group
     }
 
-    /// Takes note of which of the host's tables are the gate's.
+    /// Records in which families the gate's table exists, given a list of the host's tables.
     pub(super) fn find_tables(&mut self, tables: &[(String, String)]) {
         let own = tables.iter().filter(|(_, name)| *name == self.table);
         self.families = own.map(|(family, _)| family.clone()).collect();
@@ -164,13 +171,16 @@ impl Gate {
         self.programs.is_ok() && self.ports != Some(Ports::default())
     }
 
-    /// Admits these ports without interrupting any, and outdates every saved ruleset if the firewall `has_changed`. Fails if the
+    /// Admits exactly these ports, without interrupting their traffic. If the ports differ or the firewall
+    /// `has_changed`, this moves to the next generation, which invalidates every saved ruleset. Fails if the
     /// kernel's ruleset is not the current one.
     pub(super) async fn advance(&mut self, ports: Ports, has_changed: bool) -> Result<(), NetError> {
         let is_left_over = !self.is_used() && !self.families.is_empty();
         if self.ports.as_ref() == Some(&ports) && !has_changed && !is_left_over {
             return Ok(());
         }
+        // Deleting the current generation's chain fails the whole transaction if another program has replaced
+        // the ruleset.
         let guard = self.is_used().then(|| {
             format!(
                 "delete chain inet {} generation_{}\n",
@@ -181,11 +191,13 @@ impl Gate {
         self.open()
     }
 
-    /// Writes tables that pass nothing until [`Self::advance`]. A flush in between removes them, so the gate then stays closed.
+    /// Writes tables that pass nothing until [`Self::advance`] is called: they are two generations ahead of
+    /// the map. If the ruleset is flushed in between, `advance` fails and the gate stays closed.
     pub(super) async fn close(&mut self, ports: Ports) -> Result<(), NetError> {
         self.write(String::new(), ports, 2).await
     }
 
+    /// Stores the tables' generation in the map, so that the tc filters use it.
     fn open(&self) -> Result<(), NetError> {
         let opened = self
             .programs
@@ -194,6 +206,8 @@ impl Gate {
         opened.map_err(NetError::io("update the firewall's generation"))
     }
 
+    /// Replaces the gate's tables with those of the generation `step` ahead, in one transaction that starts
+    /// with `script`.
     async fn write(&mut self, mut script: String, ports: Ports, step: u16) -> Result<(), NetError> {
         let table = &self.table;
         let generation = self.generation.wrapping_add(step);
@@ -225,7 +239,10 @@ impl Gate {
         }
     }
 
-    /// A ruleset that is loaded without a flush appends its rules. No mark or stamp passes the checks of both generations.
+    /// Returns the gate's table for one family.
+    ///
+    /// Loading a saved ruleset without a flush appends its rules to these. That fails closed too, because no
+    /// mark or stamp passes the checks of both generations.
     fn table_text(&self, family: &str, taps: &BTreeSet<String>, generation: u16) -> String {
         let Self { table, group, .. } = self;
         let [previous, current] =
@@ -239,7 +256,8 @@ impl Gate {
             format!("elements = {{ {names} }}")
         };
         let unproven = |key: &str| format!("{key} @strict meta priority != {group} return\n");
-        // A bridged port's anti-spoofing rules come first. Its security groups see only IP.
+        // The priority puts this chain after a bridged port's anti-spoofing rules. The port's security groups
+        // see only IP, so only IP packets can carry the proof on the way out.
         let (priority, unproven_in, unproven_out) = match family {
             "bridge" => (
                 -290,
@@ -267,7 +285,7 @@ impl Gate {
         text + "}\n"
     }
 
-    /// Stops requiring the [`proof_of_presence`], which the next agent may be too old to write.
+    /// Stops requiring the [`proof_of_presence`], because the next agent may be too old to write it.
     pub(super) async fn hand_over(&self) -> Result<(), NetError> {
         if !self.is_used() {
             return Ok(());
@@ -275,7 +293,7 @@ impl Gate {
         table::apply(&format!("flush set inet {} strict\n", self.table)).await
     }
 
-    /// Restores the routing rule.
+    /// Adds the blackhole routing rule if it is needed and missing.
     pub(super) fn check_rule(&self) -> Result<(), NetError> {
         if !self.is_used() {
             return Ok(());
@@ -301,7 +319,7 @@ impl Gate {
         hooks(tap, veth).try_for_each(|(device, hook)| programs.attach(if_nametoindex(device)?, hook))
     }
 
-    /// What [`Self::attach`] establishes.
+    /// Returns the kernel state that [`Self::attach`] establishes.
     pub(super) fn facts(&self, tap: &str, veth: Option<&str>) -> Vec<Fact> {
         let mut facts = vec![Fact::Group(tap.to_owned(), self.group)];
         if let Ok(programs) = &self.programs {

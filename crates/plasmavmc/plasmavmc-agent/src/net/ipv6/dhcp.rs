@@ -13,9 +13,8 @@ use super::Settings;
 
 const SERVER_PORT: u16 = 547;
 const ALL_SERVERS: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 1, 2);
-/// As for IPv4.
+/// Lease duration in seconds, the same as for IPv4.
 const LEASE_S: u32 = 24 * 3600;
-/// Largest request that is read.
 const MAX_BYTES: usize = 1500;
 
 const SOLICIT: u8 = 1;
@@ -45,7 +44,7 @@ const NO_ADDRESSES: u16 = 2;
 const NOT_ON_LINK: u16 = 4;
 const NO_PREFIXES: u16 = 6;
 
-/// The tap's socket.
+/// Opens the DHCPv6 server socket on a tap.
 pub(super) fn socket(tap: &str, index: u32) -> io::Result<UdpSocket> {
     let socket = Socket::new(Domain::IPV6, Type::DGRAM, Some(Protocol::UDP))?;
     socket.set_reuse_address(true)?;
@@ -56,7 +55,7 @@ pub(super) fn socket(tap: &str, index: u32) -> io::Result<UdpSocket> {
     UdpSocket::from_std(socket.into())
 }
 
-/// Answers until dropped.
+/// Answers requests until the future is dropped.
 pub(super) async fn serve(socket: UdpSocket, settings: Settings) -> io::Result<()> {
     let mut buffer = [0; MAX_BYTES];
     loop {
@@ -74,7 +73,7 @@ pub(super) async fn serve(socket: UdpSocket, settings: Settings) -> io::Result<(
     }
 }
 
-/// The codes and values of a sequence of options; `None` if one is truncated.
+/// Parses a sequence of options into codes and values. Returns `None` if an option is truncated.
 fn parse(mut bytes: &[u8]) -> Option<Vec<(u16, &[u8])>> {
     let mut options = Vec::new();
     while !bytes.is_empty() {
@@ -103,7 +102,7 @@ fn lease(address: Ipv6Addr, lifetime_s: u32) -> Vec<u8> {
     )
 }
 
-/// An identity association: its id, and the addresses that the client lists in it.
+/// Parses an identity association into its ID and the addresses that the client lists in it.
 fn association(value: &[u8]) -> Option<([u8; 4], Vec<Ipv6Addr>)> {
     let options = parse(value.get(12..)?)?;
     let addresses = options.iter().filter(|(code, _)| *code == IA_ADDRESS);
@@ -111,7 +110,7 @@ fn association(value: &[u8]) -> Option<([u8; 4], Vec<Ipv6Addr>)> {
     Some((*value.first_chunk()?, addresses.collect()))
 }
 
-/// The response to a request, if it gets one.
+/// Builds the reply to a request, or returns `None` if the request is to be ignored.
 fn reply(request: &[u8], settings: &Settings) -> Option<Vec<u8>> {
     let (&[kind, a, b, c], options) = request.split_first_chunk::<4>()?;
     let options = parse(options)?;
@@ -121,7 +120,8 @@ fn reply(request: &[u8], settings: &Settings) -> Option<Vec<u8>> {
             .filter(move |(code, _)| *code == wanted)
             .map(|(_, value)| *value)
     };
-    // A DUID-UUID that is the same on every node, so that a lease is renewed after a migration.
+    // The server ID is a DUID-UUID that is the same on every node, so that a lease can be renewed after a
+    // migration.
     let gateway = settings.subnet().gateway().octets();
     let server_id = [&[0, 4][..], &gateway].concat();
     let client = all(CLIENT_ID).next();
@@ -187,7 +187,8 @@ fn reply(request: &[u8], settings: &Settings) -> Option<Vec<u8>> {
     Some(reply)
 }
 
-/// The first association gets the address, the others none. A renewal also ends the leases of other addresses.
+/// Builds the IA_NA options of a reply. Only the first association gets the guest's address. A renewal also
+/// expires any other addresses that the client lists in it.
 fn assignments(associations: &[([u8; 4], Vec<Ipv6Addr>)], is_renewal: bool, own: Ipv6Addr) -> Vec<u8> {
     let mut options = Vec::new();
     for (position, (id, listed)) in associations.iter().enumerate() {
@@ -257,7 +258,7 @@ mod tests {
         assert_eq!(reply(&request(ADVERTISE, None, &[]), &settings), None);
         let whole = request(SOLICIT, None, &[OTHER]);
         let answered = (0..whole.len()).filter(|length| reply(&whole[..*length], &settings).is_some());
-        // Only the cut directly after the client id leaves a well-formed message.
+        // Only truncating directly after the client ID leaves a well-formed message.
         assert_eq!(answered.collect::<Vec<_>>(), [14]);
     }
 }

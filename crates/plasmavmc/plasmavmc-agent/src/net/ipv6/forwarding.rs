@@ -1,8 +1,9 @@
 //! Turns on IPv6 forwarding for guests, without making the host a router for anyone else.
 //!
-//! Linux forwards IPv6 only if `net.ipv6.conf.all.forwarding` is 1, and setting that also sets `forwarding` of every
-//! interface and of `default`. Those are put back to 0, and a rule limits forwarding to guests' traffic. Once the administrator
-//! or a program such as Docker enables forwarding, `default` is 1 again, and the rule is removed.
+//! Linux forwards IPv6 only if `net.ipv6.conf.all.forwarding` is 1, and setting that also sets `forwarding`
+//! on every interface and on `default`. The agent resets those to 0, and adds a rule that limits forwarding
+//! to guests' traffic. If the administrator or a program such as Docker later enables forwarding, `default`
+//! becomes 1 again, and the agent removes the rule.
 
 use crate::net::error::NetError;
 use crate::net::host::{Host, interfaces};
@@ -10,7 +11,7 @@ use crate::net::layout::is_ours;
 use crate::net::sysctl::{read_sysctl, write_sysctl};
 use crate::net::table;
 
-/// The path of an interface's IPv6 setting below `/proc/sys`.
+/// Returns the path of an interface's IPv6 setting under `/proc/sys`.
 pub(super) fn setting(interface: &str, name: &str) -> String {
     format!("net/ipv6/conf/{interface}/{name}")
 }
@@ -29,7 +30,7 @@ fn is_router() -> bool {
     is("default", "forwarding", "1")
 }
 
-/// The host's own interfaces that do not forward.
+/// Returns the interfaces that do not belong to the agent and have forwarding disabled.
 fn host_interfaces() -> Vec<String> {
     let all = interfaces().into_iter();
     all.filter(|name| !is_ours(name) && is(name, "forwarding", "0"))
@@ -49,8 +50,8 @@ pub(super) fn enable_on(host: &mut Host, device: &str) -> Result<(), NetError> {
     }
 }
 
-/// Whenever forwarding is enabled anywhere, the kernel deletes the default routes that it has learned from router
-/// advertisements, except on interfaces whose `accept_ra` is 2.
+/// Sets `accept_ra` to 2 on the host's interfaces that accept router advertisements. Otherwise, enabling
+/// forwarding on any interface makes the kernel delete the default routes that it has learned from them.
 fn keep_default_routes(host: &mut Host) -> Result<(), NetError> {
     let learning = host_interfaces()
         .into_iter()
@@ -66,9 +67,10 @@ fn removal(node: &str) -> String {
     format!("add table ip6 {table}\ndelete table ip6 {table}\n")
 }
 
-/// The script that replaces the table `ip6 hearth_NODE`.
+/// Returns the script that replaces the table `ip6 hearth_NODE`.
 fn rules(node: &str) -> String {
-    // A packet that leaves where it came in reaches nothing new, and br_netfilter shows bridged frames that way.
+    // Accept packets that leave through the interface on which they arrived: they reach nothing new, and
+    // br_netfilter presents bridged frames that way.
     let names = interfaces().into_iter();
     let same: Vec<String> = names
         .filter(|name| !is_ours(name) && !name.contains(['"', '\\', '*']))
@@ -92,9 +94,10 @@ pub(super) struct Forwarding {
 }
 
 impl Forwarding {
-    /// Enables forwarding if it is off, and keeps the rule that limits it current.
+    /// Enables forwarding if it is off, and updates the rule that limits it.
     pub(super) async fn enable(&mut self, host: &mut Host) -> Result<(), NetError> {
-        // Listed first: another agent of this machine may enable forwarding at any moment.
+        // List the interfaces before checking `all`, because another agent on this host may enable forwarding
+        // at any moment.
         let mut hosts = host_interfaces();
         if !is("all", "forwarding", "0") {
             return self.limit(host).await;
@@ -108,7 +111,7 @@ impl Forwarding {
         present.try_for_each(|name| write_sysctl(&setting(name, "forwarding"), "0"))
     }
 
-    /// Turns forwarding off again once no agent of this machine has a dual-stack tap.
+    /// Disables forwarding again once no agent on this host has a dual-stack tap.
     pub(super) async fn release(&mut self, host: &mut Host) -> Result<(), NetError> {
         let is_dual_stack = |name: &String| {
             name.starts_with("hv") && is(name, "disable_ipv6", "0") && is(name, "accept_dad", "0")
@@ -125,7 +128,8 @@ impl Forwarding {
         self.written = None;
     }
 
-    /// Follows changes of the host's interfaces and role.
+    /// Updates the rule that limits forwarding for the host's current interfaces, or removes it if the host
+    /// has become a router.
     pub(super) async fn limit(&mut self, host: &Host) -> Result<(), NetError> {
         if !host.enabled_ipv6_forwarding() {
             return Ok(());
@@ -143,7 +147,7 @@ impl Forwarding {
     }
 }
 
-/// Undoes [`Forwarding::enable`], unless something else has come to need forwarding.
+/// Undoes [`Forwarding::enable`]. Forwarding stays on if the host has since become a router.
 pub(super) async fn disable(node: &str) -> Result<(), NetError> {
     if !is_router() {
         write_sysctl(&setting("all", "forwarding"), "0")?;

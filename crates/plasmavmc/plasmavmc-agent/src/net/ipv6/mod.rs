@@ -1,7 +1,7 @@
-//! IPv6 for dual-stack guests. It mirrors IPv4: a host route to each tap, the gateway's address on every tap, and services
-//! that are bound to their tap.
+//! IPv6 for dual-stack guests. It mirrors IPv4: each tap has a host route, the gateway's address, and
+//! services that are bound to it.
 //!
-//! Nothing on the host changes until its first dual-stack guest arrives.
+//! The host's IPv6 configuration is not changed until it runs its first dual-stack guest.
 
 mod dhcp;
 mod forwarding;
@@ -36,7 +36,7 @@ use rules::Rules6;
 /// The link-local address of every tap, so that a guest keeps its router when it migrates.
 const ROUTER: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
 
-/// Waiting connections of a guest's DNS relay.
+/// Listen backlog of a guest's DNS relay.
 const BACKLOG: i32 = 16;
 
 fn failed<E: std::error::Error>(action: &'static str) -> impl FnOnce(E) -> NetError {
@@ -81,11 +81,12 @@ struct Port {
 #[derive(Debug)]
 pub(super) struct Ipv6 {
     netlink: Handle,
-    /// By tap.
+    /// The dual-stack ports, by tap.
     ports: BTreeMap<String, Port>,
     forwarding: Forwarding,
     routing: own::Rules,
-    /// The private networks, the entries for other nodes, and whether an earlier agent's were kept, as last applied.
+    /// What [`Self::settle`] last applied: the private networks, the entries for other nodes, and whether
+    /// unlisted entries were retained.
     applied: Option<(BTreeSet<u16>, Peers, bool)>,
 }
 
@@ -100,7 +101,7 @@ impl Ipv6 {
         }
     }
 
-    /// Sets up a tap that is up. For an IPv4-only guest, it turns IPv6 off.
+    /// Configures IPv6 on a tap that is already up. For an IPv4-only guest, this disables IPv6 on the tap.
     pub(super) async fn configure(
         &mut self,
         host: &mut Host,
@@ -109,7 +110,8 @@ impl Ipv6 {
     ) -> Result<(), NetError> {
         self.forget(tap);
         let Some(address) = guest.ipv6 else {
-            // Absent where the kernel has no IPv6; the rules drop it anyway.
+            // The setting does not exist if the kernel has no IPv6. Failure is harmless, because the rules
+            // drop the guest's IPv6 packets anyway.
             if let Err(error) = write_sysctl(&setting(tap, "disable_ipv6"), "1") {
                 tracing::debug!(%error, tap, "IPv6 stays on");
             }
@@ -125,7 +127,7 @@ impl Ipv6 {
             // The kernel's own replies, such as "packet too big", must find the private network's routing table.
             host.set("net/ipv6/fwmark_reflect", "1")?;
         }
-        // Mode 1: no link-local address besides `ROUTER`.
+        // Address generation mode 1: the tap gets no link-local address besides `ROUTER`.
         enable_device(tap, "1")?;
         forwarding::enable_on(host, tap)?;
         let index = index_of(tap)?;
@@ -172,18 +174,19 @@ impl Ipv6 {
         Ok(())
     }
 
-    /// Tells the other nodes that a port is here now.
+    /// Announces to the other nodes that a port is now on this node.
     pub(super) fn announce(&self, tap: &str, tunnels: &Tunnels) {
         let Some(port) = self.ports.get(tap) else { return };
         let device = tunnels.device(port.network);
         let index = if_nametoindex(device.as_str()).map_err(io::Error::from);
-        // A node that misses it sends to the old node, which forwards.
+        // Failure is not fatal: a node that misses the announcement sends to the old node, which forwards the
+        // packets.
         if let Err(error) = index.and_then(|index| ndp::announce(&device, index, port.address)) {
             tracing::warn!(%error, device, address = %port.address, "cannot announce the guest's new location");
         }
     }
 
-    /// What [`Self::configure`] and [`Self::route`] establish.
+    /// Returns the kernel state that [`Self::configure`] and [`Self::route`] establish.
     pub(super) fn facts(tap: &str, guest: &Guest, is_routed: bool) -> Vec<Fact> {
         let Some(address) = guest.ipv6 else {
             return Vec::new();
@@ -215,8 +218,8 @@ impl Ipv6 {
         self.ports.remove(tap);
     }
 
-    /// Makes the routing rules, and the routes to other nodes, those that the ports need. Others stay when `keep` says that a
-    /// guest may still need them.
+    /// Updates the routing rules and the routes to other nodes to match the ports. With `keep`, other entries
+    /// are retained because inherited guests may still need them.
     pub(super) async fn settle(
         &mut self,
         host: &mut Host,
@@ -246,7 +249,8 @@ impl Ipv6 {
         }
         self.applied = None;
         let ruled = self.routing.set(&wanted.0, keep).await;
-        // A kernel without IPv6 policy routing still runs the shared network.
+        // Ignore the error unless there are private networks: the shared network works without IPv6 policy
+        // routing.
         if !wanted.0.is_empty() {
             ruled?;
         }
@@ -257,7 +261,7 @@ impl Ipv6 {
         Ok(())
     }
 
-    /// Repairs what others have changed, such as the entries of a link that went down.
+    /// Repairs external changes, such as the entries that were lost when a link went down.
     pub(super) async fn check(
         &mut self,
         host: &mut Host,
@@ -274,7 +278,7 @@ impl Ipv6 {
     }
 }
 
-/// Turns IPv6 on for one of the agent's devices. It never configures itself from what it receives.
+/// Enables IPv6 on one of the agent's devices, without autoconfiguration from received packets.
 fn enable_device(device: &str, address_mode: &str) -> Result<(), NetError> {
     let settings = [
         ("accept_ra", "0"),
@@ -288,7 +292,7 @@ fn enable_device(device: &str, address_mode: &str) -> Result<(), NetError> {
         .try_for_each(|(name, value)| write_sysctl(&setting(device, name), value))
 }
 
-/// Prepares the device that joins the nodes for proxy NDP, and returns its index.
+/// Prepares a device that connects the nodes for proxy NDP, and returns its index.
 fn join(host: &mut Host, device: &str) -> Result<u32, NetError> {
     let settings = [
         (setting(device, "proxy_ndp"), "1"),
@@ -305,7 +309,7 @@ fn join(host: &mut Host, device: &str) -> Result<u32, NetError> {
             .iter()
             .try_for_each(|(path, value)| host.set(path, value))?;
     }
-    // Without it, unicast reachability probes are forwarded to the guest instead of answered.
+    // Without this, unicast reachability probes are forwarded to the guest instead of being answered.
     host.set(&setting("all", "proxy_ndp"), "1")?;
     forwarding::enable_on(host, device)?;
     index_of(device)
@@ -329,17 +333,17 @@ pub(super) async fn restore(netlink: &Handle, changes: &Changes) -> Result<(), N
     Ok(())
 }
 
-/// What a tap's services tell its guest.
+/// The parameters of a tap's NDP, DHCPv6 and DNS services.
 #[derive(Debug, Clone)]
 struct Settings {
     tap: String,
     index: u32,
-    /// Leads the services' replies to the routing table of the guest's network.
+    /// The socket mark that selects the routing table of the guest's network for replies.
     mark: u32,
     address: Ipv6Addr,
     mtu: u16,
     is_default_router: bool,
-    /// In DNS wire format; empty for none.
+    /// The search domain in DNS wire format, or empty if there is none.
     search_domain: Vec<u8>,
 }
 
@@ -348,7 +352,7 @@ impl Settings {
         Subnet6::of(self.address)
     }
 
-    /// A socket of the gateway's address that only hears the tap.
+    /// Opens a socket on the gateway's address that receives only from the tap.
     fn bind(&self, kind: Type) -> io::Result<Socket> {
         let socket = Socket::new(Domain::IPV6, kind, None)?;
         socket.set_nonblocking(true)?;
@@ -360,7 +364,7 @@ impl Settings {
     }
 }
 
-/// A domain name in DNS wire format; empty if it has an empty or overlong label.
+/// Encodes a domain name in DNS wire format. The result is empty if a label is empty or too long.
 fn wire_name(name: &str) -> Vec<u8> {
     let mut wire = Vec::new();
     for label in name.split('.') {
@@ -374,7 +378,8 @@ fn wire_name(name: &str) -> Vec<u8> {
     wire
 }
 
-/// Opens a guest's IPv6 services. Returns what the rules must know of them, and the future that serves them.
+/// Opens the sockets of a guest's IPv6 services. Returns the parameters for its firewall rules, and the
+/// future that runs the services.
 pub(super) fn services(
     tap: &str,
     guest: &Guest,

@@ -1,7 +1,9 @@
-//! Neighbor discovery (RFC 4861) on one tap: router advertisements, and answers on behalf of the guest's neighbors.
+//! Neighbor discovery (RFC 4861) on one tap: sends router advertisements, and answers on behalf of the
+//! guest's neighbors.
 //!
-//! The kernel proxies only single addresses. So the firewall readdresses the guest's solicitations for its whole subnet to
-//! all nodes, and they are answered here with the tap's MAC address, as proxy ARP does for IPv4.
+//! The kernel can proxy only single addresses, not a subnet. The firewall therefore rewrites the destination
+//! of the guest's solicitations for its subnet to the all-nodes address, and this module answers them with
+//! the tap's MAC address, as proxy ARP does for IPv4.
 
 use std::io;
 use std::net::{Ipv6Addr, SocketAddr, SocketAddrV6};
@@ -26,9 +28,9 @@ const OVERRIDE: u8 = 0x20;
 
 /// Time between unsolicited router advertisements.
 const INTERVAL: Duration = Duration::from_secs(200);
-/// Least time between two router advertisements.
+/// Minimum time between two router advertisements.
 const MIN_INTERVAL: Duration = Duration::from_millis(500);
-/// The longest that RFC 8319 allows: guests keep their route while the agent is down.
+/// The maximum lifetime that RFC 8319 allows, so that guests keep their route while the agent is down.
 const LIFETIME_S: u16 = u16::MAX;
 /// How long the tap's MAC address is cached. udev may change it soon after the tap appears.
 const MAC_TTL: Duration = Duration::from_secs(5);
@@ -44,7 +46,8 @@ fn raw_socket(device: &str) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// The tap's ICMPv6 socket. Tokio has no type for raw sockets, and they take the same calls as UDP.
+/// Opens the tap's ICMPv6 socket. It is wrapped as a `UdpSocket` because Tokio has no type for raw sockets,
+/// and both use the same system calls.
 pub(super) fn socket(settings: &Settings) -> io::Result<UdpSocket> {
     let socket = raw_socket(&settings.tap)?;
     socket.set_mark(settings.mark)?;
@@ -58,14 +61,14 @@ fn mac_of(device: &str) -> io::Result<[u8; 6]> {
     mac.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, format!("`{device}` has no MAC address")))
 }
 
-/// Tells the hosts on a device that `address` is behind this node now (RFC 4861, section 7.2.6).
+/// Announces on a device that `address` is now reached through this node (RFC 4861, section 7.2.6).
 pub(super) fn announce(device: &str, index: u32, address: Ipv6Addr) -> io::Result<()> {
     let message = neighbor_advertisement(OVERRIDE, address, mac_of(device)?);
     let everyone = SocketAddrV6::new(ALL_NODES, 0, 0, index);
     raw_socket(device)?.send_to(&message, &everyone.into()).map(drop)
 }
 
-/// Advertises and answers until dropped.
+/// Sends router advertisements and answers solicitations until the future is dropped.
 pub(super) async fn serve(socket: UdpSocket, settings: Settings) -> io::Result<()> {
     let everyone = SocketAddr::V6(SocketAddrV6::new(ALL_NODES, 0, 0, settings.index));
     let mut due = Instant::now();
@@ -109,7 +112,8 @@ pub(super) async fn serve(socket: UdpSocket, settings: Settings) -> io::Result<(
     }
 }
 
-/// The neighbor that a message asks for. The kernel answers for the shared network's gateway.
+/// Returns the target of a neighbor solicitation if the agent should answer it. The kernel itself answers for
+/// the shared network's gateway.
 fn solicited_neighbor(message: &[u8], settings: &Settings) -> Option<Ipv6Addr> {
     let target = Ipv6Addr::from(*message.get(8..)?.first_chunk::<16>()?);
     let subnet = settings.subnet();
@@ -119,13 +123,13 @@ fn solicited_neighbor(message: &[u8], settings: &Settings) -> Option<Ipv6Addr> {
     (message.first() == Some(&NEIGHBOR_SOLICITATION) && is_neighbor).then_some(target)
 }
 
-/// The kernel fills in the checksums.
+/// Builds a neighbor advertisement. The kernel fills in the checksum.
 fn neighbor_advertisement(flags: u8, target: Ipv6Addr, mac: [u8; 6]) -> Vec<u8> {
     let header = [NEIGHBOR_ADVERTISEMENT, 0, 0, 0, flags, 0, 0, 0];
     [&header[..], &target.octets(), &[2, 1], &mac].concat()
 }
 
-/// An option, padded to a multiple of 8 bytes.
+/// Encodes an option, padded to a multiple of 8 bytes.
 fn option(kind: u8, parts: &[&[u8]]) -> Vec<u8> {
     let value = parts.concat();
     let units = (value.len() + 2).div_ceil(8);
@@ -137,7 +141,7 @@ fn option(kind: u8, parts: &[&[u8]]) -> Vec<u8> {
 
 fn router_advertisement(settings: &Settings) -> Vec<u8> {
     const MANAGED_AND_OTHER: u8 = 0xc0;
-    // Without the autonomous flag: the firewall would drop addresses that the guest made up.
+    // The autonomous flag is not set, because the firewall would drop packets from SLAAC addresses.
     const ON_LINK: u8 = 0x80;
     let subnet = settings.subnet();
     let lifetime = u32::from(LIFETIME_S).to_be_bytes();

@@ -1,5 +1,5 @@
-//! IPv6 between nodes: each subnet is routed to the device that joins the nodes, where every node answers neighbor
-//! solicitations for its own guests (proxy NDP).
+//! IPv6 between nodes. Each subnet is routed to the device that connects the nodes, and on that device every
+//! node answers neighbor solicitations for its own guests (proxy NDP).
 
 use std::collections::BTreeSet;
 use std::net::Ipv6Addr;
@@ -16,7 +16,8 @@ use rtnetlink::{Handle, RouteMessageBuilder};
 use super::failed;
 use crate::net::error::NetError;
 
-/// Marks the routes and proxy entries as the agent's, so that it finds those of an earlier agent.
+/// The protocol number that tags the agent's routes and proxy entries, so that it can find those of a
+/// previous agent process.
 const OURS: RouteProtocol = RouteProtocol::Other(72);
 
 /// The routes and proxy entries of a node.
@@ -53,7 +54,8 @@ fn proxy_key(proxy: &NeighbourMessage) -> Option<(Ipv6Addr, u32)> {
 }
 
 impl Peers {
-    /// Makes the kernel's entries these. Others stay when `keep` says that a guest may still need them.
+    /// Adds the missing routes and proxy entries to the kernel. The agent's other entries are deleted, unless
+    /// `keep` is set because inherited guests may still need them.
     pub(super) async fn apply(&self, netlink: &Handle, keep: bool) -> Result<(), NetError> {
         self.apply_routes(netlink, keep)
             .await

@@ -1,4 +1,4 @@
-//! The IPv6 lines of a guest's firewall chains.
+//! The IPv6 rules of a guest's firewall chains.
 
 use std::net::Ipv6Addr;
 
@@ -8,30 +8,31 @@ use plasmavmc_core::trace::FOREIGN_METADATA;
 use super::ROUTER;
 use crate::net::own;
 
-/// What the rules need to know of a dual-stack guest.
+/// The inputs of a dual-stack guest's IPv6 rules.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::net) struct Rules6 {
     pub(in crate::net) address: Ipv6Addr,
-    /// Ports where its DNS relay really listens.
+    /// The ports on which the guest's DNS relay listens; port 53 is redirected to them.
     pub(super) dns_udp_port: u16,
     pub(super) dns_tcp_port: u16,
 }
 
-/// What the host accepts from a guest besides replies and DNS. Multicast listener reports need no answer.
+/// Rules for the traffic that the host accepts from a guest, besides replies and DNS. Multicast listener
+/// reports need no answer, so they are dropped.
 pub(in crate::net) const CALLS: &str = "\
     meta nfproto ipv6 icmpv6 type echo-request accept\n\
     meta nfproto ipv6 icmpv6 type 133-136 accept\n\
     ip6 daddr ff02::1:2 udp dport 547 accept\n\
     ip6 daddr ff02::/16 meta l4proto 58 drop\n";
 
-/// What a guest receives from its node whatever its security groups say. Forwarded packets have a lower hop limit, and no
-/// link-local source.
+/// Rules for the traffic that a guest receives from its node regardless of its security groups. Forwarded
+/// packets cannot match, because they have a lower hop limit and no link-local source.
 pub(in crate::net) const RECEIVES: &str = "\
     ip6 hoplimit 255 icmpv6 type 134-136 accept\n\
     ip6 saddr fe80::1 udp sport 547 udp dport 546 accept\n\
     ip6 daddr ff02::/16 meta l4proto 58 drop\n";
 
-/// What the host accepts from a tunnel.
+/// Rules for the traffic that the host accepts from a tunnel.
 pub(in crate::net) const TUNNEL_CALLS: &str = "ip6 hoplimit 255 icmpv6 type 135-136 accept\n";
 
 impl Rules6 {
@@ -39,8 +40,8 @@ impl Rules6 {
         Subnet6::of(self.address)
     }
 
-    /// Anti-spoofing, for every IPv6 packet of the guest. The kernel has reassembled fragments by then, and nftables finds the
-    /// protocol behind any extension headers.
+    /// Returns the anti-spoofing rules for every IPv6 packet from the guest. The kernel has already
+    /// reassembled fragments at this point, and nftables finds the protocol behind any extension headers.
     pub(in crate::net) fn speaks(&self, tap: &str, macs: &[[u8; 6]], network: u16) -> String {
         let address = self.address;
         let subnet = self.subnet();
@@ -52,7 +53,7 @@ impl Rules6 {
             String::new()
         };
         // nft 1.0.6 has no names for the target of neighbor discovery (bits 64 to 191) and its first option.
-        let own = address.to_bits();
+        let address_bits = address.to_bits();
         let router = ROUTER.to_bits();
         let prefix = address.to_bits() >> 64;
         let other_mac: Vec<String> = macs
@@ -71,7 +72,7 @@ impl Rules6 {
              ip6 daddr {ec2} counter name {tap}_metadata drop\n\
              ip6 daddr {gce} counter name {tap}_metadata drop\n\
              icmpv6 type 133-136 ip6 saddr != :: ip6 saddr != fe80::/64 ip6 saddr != {address} counter name {tap}_ndp drop\n\
-             icmpv6 type nd-neighbor-advert @th,64,128 != {own:#x} @th,64,64 != 0xfe80000000000000 counter name {tap}_ndp drop\n\
+             icmpv6 type nd-neighbor-advert @th,64,128 != {address_bits:#x} @th,64,64 != 0xfe80000000000000 counter name {tap}_ndp drop\n\
              icmpv6 type nd-neighbor-advert @th,64,128 {router:#x} counter name {tap}_ndp drop\n\
              icmpv6 type 135-136 @th,192,8 1-2 {other_mac}counter name {tap}_ndp drop\n\
              ip6 saddr {ROUTER} counter name {tap}_source drop\n\
@@ -85,7 +86,7 @@ impl Rules6 {
         )
     }
 
-    /// Sends its DNS queries to its relay.
+    /// Returns the rules that redirect the guest's DNS queries to its relay.
     pub(in crate::net) fn asks(&self) -> String {
         let gateway = self.subnet().gateway();
         [("udp", self.dns_udp_port), ("tcp", self.dns_tcp_port)]

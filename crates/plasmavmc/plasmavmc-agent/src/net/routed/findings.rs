@@ -1,4 +1,4 @@
-//! What is wrong with the host's network, for `hearth status`.
+//! Diagnoses problems with the host's network, for `hearth status`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -98,7 +98,7 @@ impl Routed {
         findings
     }
 
-    /// Finds out which other nodes this one reaches in each network of its guests.
+    /// Probes which other nodes are reachable in each network that has guests on this node.
     pub(in crate::net) async fn probe_networks(&self) -> Vec<NetworkProbe> {
         let state = self.state.lock().await;
         let Some(link) = state.tunnels.as_ref().map(|tunnels| tunnels.link().clone()) else {

@@ -1,6 +1,7 @@
 //! Applies the control plane's bridged networks and overlay to this node, and reports their state.
 //!
-//! The last message is stored, so that an agent that starts without a control plane keeps to it.
+//! The last message is stored, so that an agent that starts without a control plane applies the same
+//! configuration.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -31,11 +32,11 @@ const FORMAT: Format = Format::new("the record of bridged networks and the overl
 
 #[derive(Serialize, Deserialize)]
 struct Record {
-    /// `HostNetworks`, in hexadecimal.
+    /// The `HostNetworks` message as hex-encoded protobuf.
     message: String,
 }
 
-/// What the control plane wants, and the node's end of the overlay.
+/// The desired host networks from the control plane, and the node's overlay endpoint.
 #[derive(Debug)]
 pub(super) struct HostState {
     path: PathBuf,
@@ -43,7 +44,7 @@ pub(super) struct HostState {
     pub(super) wanted: HostNetworks,
     lan: Option<LanConfig>,
     pub(super) endpoint: Endpoint,
-    /// The last attempt to set up the overlay has failed.
+    /// Whether the last attempt to set up the overlay failed, or has not finished.
     pub(super) is_behind: bool,
     pub(super) status: watch::Sender<HostNetworkStatus>,
     pub(super) link: watch::Sender<Option<lan::Link>>,
@@ -53,7 +54,7 @@ pub(super) struct HostState {
 impl HostState {
     pub(super) fn open(node: &str, data_dir: &Path, netlink: Handle) -> Result<Self, NetError> {
         let path = data_dir.join(FILE);
-        // An unreadable record is an error: it may have asked for encryption.
+        // An unreadable record is an error, because it may have required encryption.
         let wanted = stored::read::<Record>(&path, FORMAT)?.map(|record| {
             let bytes = hex::decode(record.message).ok();
             let message = bytes.and_then(|bytes| HostNetworks::decode(bytes.as_slice()).ok());
@@ -75,6 +76,7 @@ impl HostState {
         })
     }
 
+    /// Updates the status, and notifies subscribers if it has changed.
     pub(super) fn report(&self, change: impl FnOnce(&mut HostNetworkStatus)) {
         self.status.send_if_modified(|status| {
             let before = status.clone();
@@ -93,7 +95,8 @@ impl HostState {
 }
 
 impl State {
-    /// Finds the cluster link and sets up the tunnels over it. Fails only if there is no link; other errors are reported.
+    /// Finds the cluster link and sets up the tunnels over it. Fails only if there is no link; other errors
+    /// are published in the status.
     pub(super) async fn join(&mut self) -> Result<(), NetError> {
         let host = &mut self.host_networks;
         let Some(lan) = host.lan else {
@@ -127,7 +130,8 @@ impl State {
         Ok(())
     }
 
-    /// Repeats a failed setup of the overlay. `moved` says that the cluster link may be another device now.
+    /// Sets up the overlay again if the last attempt failed, if the WireGuard key has just become available,
+    /// or if `moved` says that the cluster link may now be a different device.
     async fn check_overlay(&mut self, moved: bool) -> Result<(), NetError> {
         let host = &mut self.host_networks;
         if moved || host.is_behind || (host.lan.is_some() && host.endpoint.find_key().await) {
@@ -137,7 +141,7 @@ impl State {
         Ok(())
     }
 
-    /// What [`Self::join`] has established.
+    /// Returns the kernel state that [`Self::join`] has established.
     pub(super) fn cluster_facts(&self) -> Vec<Fact> {
         let (Some(tunnels), Some(config)) = (&self.tunnels, &self.host_networks.lan) else {
             return Vec::new();
@@ -156,7 +160,8 @@ impl State {
     }
 }
 
-/// Keeps the host fit for the bridged networks. Moving an uplink takes a while, so the state is not locked meanwhile.
+/// Keeps the host prepared for the bridged networks. Moving an uplink is slow, so the state lock is released
+/// during the setup.
 async fn follow_networks(state: &Mutex<State>, mut setup: Setup) {
     let changed = state.lock().await.host_networks.changed.clone();
     loop {
@@ -211,7 +216,7 @@ impl Routed {
             });
     }
 
-    /// Reaches the guests of other machines, and lets those reach the ones here.
+    /// Connects this node's guests with those on other hosts, in both directions.
     pub(in crate::net) async fn join(&self, lan: &LanConfig) -> Result<(), NetError> {
         let mut state = self.state.lock().await;
         state.host_networks.lan = Some(*lan);
@@ -222,7 +227,8 @@ impl Routed {
         joined
     }
 
-    /// Takes over the control plane's bridged networks and overlay. The overlay is in effect when this returns.
+    /// Stores and applies the control plane's bridged networks and overlay. The overlay is in effect when
+    /// this returns.
     pub(in crate::net) async fn set_host_networks(&self, wanted: HostNetworks) -> Result<(), NetError> {
         let mut state = self.state.lock().await;
         let host = &mut state.host_networks;
@@ -232,7 +238,7 @@ impl Routed {
         let record = Record {
             message: hex::encode(wanted.encode_to_vec()),
         };
-        let stored = stored::write(&host.path, Some(&record));
+        let store_result = stored::write(&host.path, Some(&record));
         let has_other_overlay = host.wanted.overlay != wanted.overlay;
         host.wanted = wanted.clone();
         host.changed.notify_one();
@@ -241,10 +247,11 @@ impl Routed {
         if has_other_overlay {
             state.join().await?;
         }
-        state.settle().await.and(stored)
+        state.settle().await.and(store_result)
     }
 
-    /// [`Self::attach`] for a port on a bridged network. The guest has no metadata service there, only its NoCloud drive.
+    /// [`Self::attach`] for a port on a bridged network. Such a guest has no metadata service, only its
+    /// NoCloud drive.
     pub(super) async fn attach_bridged(
         &self,
         guest: &Guest,

@@ -1,7 +1,9 @@
-//! The reconciler of the host's network. It runs after kernel events, and by period for the settings that have none.
+//! The reconciler of the host's network. It runs after kernel events, and periodically for changes that cause
+//! no event.
 //!
-//! Each part of the desired state lists the [`Fact`]s that its setup establishes. A part that lacks one is set up again, and what
-//! still differs afterwards is reported. A pass that finds no difference changes nothing, so it causes no further pass.
+//! Each part of the desired state lists the [`Fact`]s that its setup establishes. A part with a missing fact
+//! is set up again, and any remaining difference is reported. A pass that finds no difference changes
+//! nothing, so it does not trigger another pass.
 
 use std::time::Duration;
 
@@ -19,12 +21,13 @@ use crate::net::guest::Guest;
 use crate::net::kernel::{Fact, Snapshot};
 use crate::net::{ip, shaping, table};
 
-/// The pause after a pass is twice its duration, within these bounds. It limits the cost of a storm of events.
+/// The pause after a pass is twice the duration of the pass, within these bounds. It limits the cost of an
+/// event storm.
 const MIN_PAUSE: Duration = Duration::from_millis(100);
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 const MAX_REPORTED: usize = 8;
 
-/// What is set up as a whole.
+/// A part of the host's network that is repaired as a unit.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Part {
     /// The cluster link and the tunnels.
@@ -33,23 +36,24 @@ enum Part {
     Bridges,
     /// A port's devices, addresses and routes.
     Port(MachineId),
-    /// Its gate and rate limits.
+    /// A port's gate filters and rate limits.
     Filters(MachineId),
 }
 
-/// The parts that differ, each with the facts that it lacks.
+/// The parts that differ from the desired state, each with its missing facts.
 type Differences = Vec<(Part, Vec<Fact>)>;
 
 #[derive(Debug, Default)]
 pub(super) struct Repairs {
-    /// The node's tables are not known to be as they were written.
+    /// Whether the node's tables may differ from what the agent wrote.
     pub(super) is_firewall_lost: bool,
-    /// What the last repair has left. Events do not repeat it, because a failing repair causes events itself.
+    /// The differences that the last repair could not fix. Only periodic passes retry them, because a failing
+    /// repair causes events itself.
     left: Differences,
     problems: Vec<String>,
-    /// What the last pass has found.
+    /// The differences that the last pass found.
     tried: Differences,
-    /// Why the tables or tunnels are behind.
+    /// The error that keeps the tables or tunnels from being up to date.
     settle_error: Option<String>,
 }
 
@@ -63,14 +67,15 @@ impl Repairs {
 }
 
 impl State {
-    /// Follows every change of the tables.
+    /// Advances the gate's generation. Called after every change of the tables.
     pub(super) async fn advance_gate(&mut self) {
         self.repairs.is_firewall_lost |= self.events.take_tampered();
         if self.repairs.is_firewall_lost {
             return;
         }
         let ports = self.filtered_ports();
-        // Stays set if the caller is cancelled, which leaves the generation unknown.
+        // Set the flag during the call: if this future is cancelled, the generation is unknown and the
+        // firewall must be restored.
         self.repairs.is_firewall_lost = true;
         match self.gate.advance(ports, self.events.take_written()).await {
             Ok(()) => self.repairs.is_firewall_lost = false,
@@ -81,7 +86,8 @@ impl State {
         }
     }
 
-    /// Deletes the tables that a saved ruleset has brought back, and that nothing else would replace.
+    /// Deletes unused tables that were brought back by loading a saved ruleset, and that no other step would
+    /// replace.
     pub(super) async fn remove_unused_tables(&mut self) -> Result<(), NetError> {
         let tables = table::list().await?;
         self.gate.find_tables(&tables);
@@ -103,7 +109,8 @@ impl State {
         Ok(())
     }
 
-    /// Writes all tables again, behind the closed gate. Guests that this agent has not adopted yet stay cut off until it does.
+    /// Closes the gate, rewrites all tables, and reopens the gate. Guests that this agent has not adopted yet
+    /// stay cut off until it adopts them.
     async fn restore_firewall(&mut self) -> Result<(), NetError> {
         tracing::warn!("the node's nftables tables were changed by another program; restoring them");
         self.host.forget_rules();
@@ -122,7 +129,7 @@ impl State {
                 bridged: self.bridged.taps(),
             })
             .await?;
-        // A table that fails to load is tried again by period, and cuts off only its own ports meanwhile.
+        // A table that fails to load is retried periodically. Until then, only its own ports are cut off.
         let overlay = self.host_networks.endpoint.restore_rules().await;
         self.host_networks.is_behind |= overlay.is_err();
         self.repairs.settle_error = self.settle().await.err().map(|error| chain(&error));
@@ -147,7 +154,8 @@ impl State {
             .chain(self.bridged.guests())
     }
 
-    /// `has_uplinks` is false while an uplink is being moved, with its addresses and routes.
+    /// Compares the desired state with the kernel's. `has_uplinks` is false while an uplink is being moved
+    /// with its addresses and routes; the bridges and the cluster link are then skipped.
     async fn differences(&self, has_uplinks: bool) -> Result<Differences, NetError> {
         let mut parts = Vec::new();
         if has_uplinks {
@@ -194,7 +202,7 @@ impl State {
         let id = match part {
             Part::Cluster => return self.join().await,
             Part::Bridges => {
-                // Moving an uplink takes seconds, so another task does it.
+                // Moving an uplink takes seconds, so it is left to the bridged networks task.
                 self.host_networks.changed.notify_one();
                 return Ok(());
             }
@@ -266,7 +274,7 @@ impl State {
         Ok(())
     }
 
-    /// One pass. No step waits for another to succeed.
+    /// Runs one pass. Each step runs even if earlier steps have failed.
     pub(super) async fn reconcile(&mut self, is_periodic: bool) {
         let mut results = Vec::new();
         self.repairs.is_firewall_lost |= self.events.take_tampered();
@@ -334,7 +342,7 @@ async fn run(state: &Mutex<State>) -> std::io::Result<()> {
             started.elapsed() * 2
         };
         drop(state);
-        // An idle node does without this timer.
+        // Skip the pause after a periodic pass, so that an idle node has one timer fewer.
         if !is_tick {
             tokio::time::sleep(pause.clamp(MIN_PAUSE, MAX_PAUSE)).await;
         }

@@ -1,4 +1,5 @@
-//! The settings, addresses and routes of a routed port's tap: how they are made, and what the kernel has afterwards.
+//! Configures the settings, addresses and routes of a routed port's tap, and lists the resulting kernel
+//! state.
 
 use std::net::Ipv4Addr;
 
@@ -15,15 +16,17 @@ use crate::net::kernel::Fact;
 use crate::net::sysctl::write_sysctl;
 use crate::net::{gateway, lan, layout};
 
-/// Lets the gateway's replies to pings find a private network's table.
+/// The sysctl that makes the gateway's ping replies use a private network's routing table.
 const REFLECT_MARKS: &str = "net/ipv4/fwmark_reflect";
 
-/// The guest's subnet is larger than its link, so the node answers ARP for the other members and routes to them.
+/// Returns the sysctls that are enabled on a tap. The guest's subnet is larger than its link, so the node
+/// answers ARP for the other members and routes to them.
 fn enabled_settings(tap: &str) -> [String; 2] {
     [format!("net/ipv4/conf/{tap}/proxy_arp"), forwarding_setting(tap)]
 }
 
-/// Without an MTU of its own the tap takes full frames, for guests that ignore the one that DHCP announces.
+/// Returns the tap's MTU. Unless the guest has an explicit MTU, the tap accepts full-size frames, because
+/// some guests ignore the MTU that DHCP announces.
 fn tap_mtu(guest: &Guest, announced: u16) -> u16 {
     guest.options.mtu.map_or(lan::ETHERNET_MTU, |_| announced)
 }

@@ -10,7 +10,7 @@ use super::{LIMIT, Node, SHARED6, Variant, Wire, allow, group};
 use crate::net::guest::Guest;
 
 const PORTS: u16 = 1000;
-/// Rules of the one group that all ports are in.
+/// Number of rules in the one group that all ports belong to.
 const RULES: u32 = 50;
 const CHANGES: u16 = 20;
 
@@ -67,7 +67,7 @@ async fn inside() {
         tokio::time::sleep(Duration::from_millis(50)).await;
         assert!(
             !receiver.has_heard(text.as_bytes()),
-            "it passed before the change"
+            "the packet arrived before the rule allowed it"
         );
         let started = Instant::now();
         node.tell(groups).await;

@@ -1,4 +1,4 @@
-//! The isolation tests again for bridged ports, and their DHCP against dnsmasq and BusyBox's client.
+//! Runs the isolation tests on bridged ports, and tests their DHCP against dnsmasq and BusyBox's client.
 
 use dhcproto::v4::{DhcpOption, Message, MessageType, Opcode};
 use dhcproto::{Encodable, Encoder};
@@ -67,7 +67,7 @@ pub(super) fn where_kernel_has(feature: &str, probe: &str, test: &str, inner: &s
     }
 }
 
-/// The host's devices, addresses, routes, routing rules and nftables tables.
+/// Lists the host's devices, addresses, routes, routing rules and nftables tables.
 pub(super) fn host_network() -> String {
     shell(
         "ip -o link | grep -o '^[0-9]*: [^:]*\\|master [^ ]*' | sed 's/^[0-9]*//' | sort; ip -o address show scope global | sed 's/^[0-9]*//' | sort
@@ -82,7 +82,7 @@ pub(super) async fn start(dir: &Path) -> Node {
     node
 }
 
-/// Runs the script that builds a scenario's network, but only inside the scenario's namespace.
+/// Runs the script that builds a scenario's network. Panics outside the scenario's namespace.
 pub(super) fn set_up(script: &str) {
     assert_eq!(Variant::current(), Variant::default());
     shell(script);
@@ -106,7 +106,7 @@ pub(super) async fn set_networks(node: &Node, bridges: Vec<BridgedNetwork>) {
     node.routed.set_host_networks(networks).await.unwrap();
 }
 
-/// Gives the node one network, and returns why it is unavailable; empty if it is ready.
+/// Configures one network on the node, and returns its error, which is empty if the network is ready.
 pub(super) async fn offer(node: &Node, network: BridgedNetwork) -> String {
     let generation = network.generation;
     set_networks(node, vec![network]).await;
@@ -133,7 +133,7 @@ pub(super) fn bridged(id: &str, last: u8) -> Guest {
     }
 }
 
-/// An IPv4 datagram in a frame.
+/// Builds a frame with an IPv4 UDP datagram.
 pub(super) fn datagram(
     macs: ([u8; 6], [u8; 6]),
     from: (Ipv4Addr, u16),
@@ -153,7 +153,7 @@ async fn is_refused(node: &Node, from: &Wire, (source_port, port): (u16, u16), t
         .await;
 }
 
-/// A DHCP request of the client `mac`, or the server's acknowledgement of a lease to it.
+/// Builds a DHCP request from the client `mac` or, with `lease`, the server's acknowledgement to that client.
 fn dhcp(from: &Wire, mac: [u8; 6], lease: Option<(Ipv4Addr, u32)>) -> Vec<u8> {
     let mut message = Message::default();
     message.set_chaddr(&mac).set_xid(u32::from_be_bytes(*b"DHCP"));
@@ -171,7 +171,7 @@ fn dhcp(from: &Wire, mac: [u8; 6], lease: Option<(Ipv4Addr, u32)>) -> Vec<u8> {
     datagram((from.guest.mac, BROADCAST), ends.0, ends.1, bytes)
 }
 
-/// Like a project's default group.
+/// Returns a group with the rules of a project's default group.
 fn default_group(id: &str, members: &[&Guest]) -> SecurityGroup {
     let outside = FirewallRule {
         network: "10.77.0.0/16".to_owned(),
@@ -189,7 +189,7 @@ async fn kept_apart_inside() {
     let before = host_network();
     let node = start(dir.path()).await;
     assert_eq!(offer(&node, network("br0")).await, "");
-    // As on a host without Docker: only bridges that ask for it pass their frames to the IP rules.
+    // As on a host without Docker, only bridges that opt in pass their frames to the IP rules.
     std::fs::write("/proc/sys/net/bridge/bridge-nf-call-iptables", "0").unwrap();
     let mut wires = three_guests(&node, |guest| bridged(guest.id.as_str(), guest.mac[5])).await;
     let mut lan = Wire::plug_into("lan0", &bridged("lan", 254));
@@ -209,7 +209,8 @@ async fn kept_apart_inside() {
     only_the_lan_grants_leases(&node, &ann, &eve, &lan).await;
     rules_change_live(&node, &ann, &bob).await;
 
-    // The rules stand while no agent runs, and a new one keeps them for guests that it has not adopted.
+    // The rules stay in place while no agent runs, and a new agent keeps them for guests that it has not
+    // adopted.
     let counted = node.count(&bob, "ingress").await;
     node.stop().await;
     let node = start(dir.path()).await;
@@ -221,7 +222,7 @@ async fn kept_apart_inside() {
     ann.text_arrives(9001, &bob, 10, "still ann").await;
     shell("nft flush ruleset");
     is_refused(&node, &ann, (9002, 9), &bob).await;
-    // A reload of the host's network configuration takes foreign ports out of the bridge.
+    // Reloading the host's network configuration removes unknown ports from the bridge.
     shell(
         "for port in $(ip -br link show master br0 | grep -o '^hbo[0-9a-f]*'); do ip link set $port nomaster; done
          for bridge in $(ip -br link | grep -o '^hbf[0-9a-f]*'); do ip link set $bridge type bridge nf_call_iptables 0; done",
@@ -246,9 +247,9 @@ async fn only_the_lan_is_outside(node: &Node, [ann, bob, eve]: [&Wire; 3], lan: 
     .await;
     lan.text_arrives(5002, bob, 7, "from the LAN").await;
     is_refused(node, eve, (5002, 7), bob).await;
-    // What Bob has refused opens no way back for him.
+    // A packet that Bob's rules refused must not let him send in the opposite direction.
     is_refused(node, bob, (7, 5002), eve).await;
-    // The same host, as a VM on another node.
+    // The LAN host is refused once its MAC address is listed as a VM on another node.
     let mut with_vm = network("br0");
     with_vm.macs.push(lan.guest.mac_text());
     set_networks(node, vec![with_vm]).await;
@@ -256,7 +257,8 @@ async fn only_the_lan_is_outside(node: &Node, [ann, bob, eve]: [&Wire; 3], lan: 
     set_networks(node, vec![network("br0")]).await;
 }
 
-/// Each frame is first shown to reach the LAN without Eve's rules.
+/// Checks that spoofed frames are dropped. As a control, each frame first reaches the LAN while Eve's rules
+/// are removed.
 async fn spoofing_is_dropped(node: &Node, ann: &Wire, eve: &Wire, lan: &Wire) {
     let a = &ann.guest;
     let e = &eve.guest;
@@ -285,7 +287,7 @@ async fn spoofing_is_dropped(node: &Node, ann: &Wire, eve: &Wire, lan: &Wire) {
         ("dhcp_server", to(ROUTER, (67, 68))),
         ("metadata", to(Ipv4Addr::new(169, 254, 169, 254), (7000, 80))),
         ("egress", to(ROUTER, (7000, layout::TUNNEL_PORT))),
-        // The port of the nodes' name servers, here.
+        // Port 9 is the port of the nodes' name servers in this test.
         ("egress", to(ROUTER, (7000, 9))),
         ("egress", to(Ipv4Addr::new(10, 77, 0, 9), (7000, 7))),
     ];
@@ -298,11 +300,11 @@ async fn spoofing_is_dropped(node: &Node, ann: &Wire, eve: &Wire, lan: &Wire) {
     for (reason, sent) in &frames {
         node.is_dropped(eve, sent, (eve, reason), lan, b"spoofed").await;
     }
-    // The devices of her own port do not lead to the host.
+    // Eve cannot reach the host through the devices of her own port.
     let to_tap = datagram((e.mac, eve.host_mac), (e.address, 1), (ROUTER, 7), "spoofed");
     node.is_dropped(eve, &to_tap, (eve, "host"), lan, b"spoofed")
         .await;
-    // Nor does she hear what the bridge floods for others.
+    // Eve does not receive frames for other MAC addresses that the bridge floods.
     lan.send_frame(&datagram(
         (lan.guest.mac, [2, 0, 0, 0, 0, 2]),
         (ROUTER, 1),
@@ -318,8 +320,9 @@ async fn spoofing_is_dropped(node: &Node, ann: &Wire, eve: &Wire, lan: &Wire) {
     );
 }
 
-/// Bridged ports carry no IPv6, so a guest cannot pose as a router, a DHCPv6 server or another host, and IPv6 is no way around
-/// its security groups. Each frame is first shown to arrive without Eve's rules.
+/// Checks that bridged ports carry no IPv6, so that a guest cannot pose as a router, a DHCPv6 server or
+/// another host, nor use IPv6 to bypass its security groups. As a control, each frame first arrives while
+/// Eve's rules are removed.
 async fn no_ipv6_passes(node: &Node, ann: &Wire, eve: &Wire, lan: &Wire) {
     let [own, router, anns] =
         ["fe80::13", "fe80::fe", "fd00::11"].map(|text| text.parse::<IpAddr>().unwrap());
@@ -356,7 +359,7 @@ async fn no_ipv6_passes(node: &Node, ann: &Wire, eve: &Wire, lan: &Wire) {
     for (reason, sent) in &frames {
         node.is_dropped(eve, sent, (eve, reason), lan, mark).await;
     }
-    // Ann's own rules have kept all of them from her.
+    // Ann's own rules have blocked all of these frames.
     assert!(!ann.has_heard(mark));
     while eve.heard.try_recv().is_ok() {}
     lan.send_frame(&inbound);
@@ -434,7 +437,7 @@ async fn vlan_inside() {
     get_leases(42).await;
 }
 
-/// Ends with the test.
+/// A child process that is killed when dropped.
 struct Server(std::process::Child);
 
 impl Drop for Server {
@@ -444,7 +447,7 @@ impl Drop for Server {
     }
 }
 
-/// Asks for a lease through a guest's tap, and returns the address, the router and the DNS servers.
+/// Requests a lease through a guest's tap, and returns the address, the router and the DNS servers.
 fn run_client(guest: &Guest, dir: &Path) -> String {
     let device = guest.id.as_str();
     let mac = guest.mac_text();
@@ -474,7 +477,7 @@ fn run_client(guest: &Guest, dir: &Path) -> String {
     ))
 }
 
-/// The LAN leases 192.0.2.50 untagged, and 198.51.100.50 on the VLAN.
+/// Tests DHCP with a LAN server that leases 192.0.2.50 untagged, and 198.51.100.50 on the VLAN.
 async fn get_leases(vlan: u32) {
     set_up(
         "ip link add br0 up type bridge && ip link add lan0 up type veth peer name lan1 && ip link set lan1 master br0 up
@@ -498,7 +501,7 @@ async fn get_leases(vlan: u32) {
     };
     assert_eq!(offer(&node, lan.clone()).await, "");
     if vlan > 0 {
-        // The LAN's side is a trunk of a VLAN-aware bridge at first.
+        // In the first attempt, the LAN's side is a trunk port of a VLAN-aware bridge.
         shell(&format!(
             "ip link set br0 type bridge vlan_filtering 1 && bridge vlan add dev lan1 vid {vlan}"
         ));
@@ -528,7 +531,7 @@ async fn get_leases(vlan: u32) {
         shell("ip link delete first");
     }
 
-    // With a range of ours, the agent answers in place of the LAN.
+    // When Hearth assigns the addresses, the agent responds instead of the LAN's server.
     lan.generation += 1;
     lan.dhcp = Some(BridgedDhcp {
         gateway: "192.0.2.253".to_owned(),

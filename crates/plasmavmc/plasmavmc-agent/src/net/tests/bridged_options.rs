@@ -1,4 +1,5 @@
-//! Static addresses, IPv6, trunks and unfiltered ports on a bridged network, with and without its grants.
+//! Tests static addresses, IPv6, trunks and unfiltered ports on a bridged network, with and without the
+//! network's grants.
 
 use plasmavmc_client::agent::BridgedNetwork;
 use plasmavmc_core::bridged_port::BridgedOptions;
@@ -12,7 +13,8 @@ fn a_bridged_port_gets_what_its_network_grants() {
     Variant::default().run("tests::bridged_options::inside");
 }
 
-/// The names of the frames that arrive. Each list of frames is followed by one that always does.
+/// Returns the names of the cases whose frames arrive. Each case is followed by a sentinel frame that always
+/// arrives.
 fn passing(from: &Wire, to: &Wire, cases: &[(&'static str, Vec<Vec<u8>>)]) -> String {
     let last = frame(
         [0xff; 6],
@@ -49,6 +51,7 @@ const SLAAC: &str = "2001:db8::848:ff:fe00:b";
 const LINK_LOCAL: &str = "fe80::848:ff:fe00:b";
 const ROUTER: &str = "2001:db8::1";
 
+/// Returns the names of the test frames that pass from the guest to the LAN.
 fn sent(guest: &Wire, lan: &Wire) -> String {
     let framed = |packet: Vec<u8>| vec![guest.frame_for(lan, &packet)];
     let from = |source: &str| {
@@ -125,6 +128,7 @@ fn sent(guest: &Wire, lan: &Wire) -> String {
     )
 }
 
+/// Returns the names of the test frames that pass from the LAN to the guest.
 fn received(guest: &Wire, lan: &Wire) -> String {
     let framed = |packet: Vec<u8>| vec![lan.frame_for(guest, &packet)];
     let to_port = |port| framed(udp((ip(ROUTER), 2), (ip(SLAAC), port), "hello"));
@@ -193,7 +197,7 @@ async fn inside() {
     port.options.bridged.unfiltered = false;
     node.routed.attach(&port, &["web".to_owned()]).await.unwrap();
     assert_eq!(seen(), [&format!("{own} vlan10"), "ra open vlan10"]);
-    // An administrator's saved ruleset must load again.
+    // The ruleset must be loadable after an administrator has saved it.
     shell("(echo flush ruleset; nft list ruleset) | nft --check -f -");
 
     set_networks(&node, vec![network("br0")]).await;

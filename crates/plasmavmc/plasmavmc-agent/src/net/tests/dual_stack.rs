@@ -1,4 +1,5 @@
-//! What only IPv6 has: neighbor discovery and extension headers, DHCPv6 with a real client, and the host's forwarding.
+//! Tests of IPv6-specific behavior: neighbor discovery, extension headers, DHCPv6 with a real client, and the
+//! host's forwarding.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -17,7 +18,7 @@ use crate::net::restore_host;
 use crate::net::routed::tap_name;
 
 const IPV6: Variant = Variant { ipv6: true, nic: 0 };
-/// The rest of an options header that has only padding.
+/// The body of an options header that contains only padding.
 const PADDING: [u8; 6] = [1, 4, 0, 0, 0, 0];
 const ROUTING: u8 = 43;
 const DESTINATION_OPTIONS: u8 = 60;
@@ -34,7 +35,9 @@ fn forged_discovery_and_extension_headers_are_dropped() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "run by the test above in a network namespace of its own"]
 async fn forgeries_inside() {
-    let (_, dir) = (Variant::current(), tempfile::tempdir().unwrap());
+    // Panics unless this runs in the test's own network namespace.
+    Variant::current();
+    let dir = tempfile::tempdir().unwrap();
     let node = Node::start("node01", dir.path()).await;
     let [ann, bob, _] = three_guests(&node, |guest| guest).await;
     // Bob accepts everything from Ann, so only anti-spoofing stops these.
@@ -133,7 +136,7 @@ impl Drop for Process {
     }
 }
 
-/// A Linux network stack, in a namespace of its own, whose `eth0` is cabled to a guest's tap.
+/// A Linux network stack in its own namespace, whose `eth0` is connected to a guest's tap.
 struct Stack(Process);
 
 impl Stack {
@@ -173,7 +176,8 @@ impl Stack {
         shell(&format!("nsenter -t {} -n sh -ec '{script}'", self.0.0.id()))
     }
 
-    /// Runs dhclient until it is bound, and returns what it has learned. Its script changes nothing outside the namespace.
+    /// Runs dhclient until it is bound, and returns the address, name servers and search domain. Its script
+    /// changes nothing outside the namespace.
     async fn lease(&self, dir: &Path) -> String {
         let dir = tempfile::tempdir_in(dir).unwrap();
         let [script, bound, leases, pid] =
@@ -217,7 +221,8 @@ fn dhclient_configures_a_guest() {
     IPV6.run("tests::dual_stack::dhclient_inside");
 }
 
-/// Answers every query on the node's resolver port with the query itself, if it comes from a guest of network 1.
+/// Starts a fake resolver that echoes each query as its response, and asserts that it comes from the guest in
+/// network 1.
 fn resolver() {
     let socket = UdpSocket::bind("127.0.0.1:9").unwrap();
     std::thread::spawn(move || {
@@ -268,7 +273,8 @@ async fn dhclient_inside() {
         "only NIC 0 has a default route"
     );
     first.run("for to in fd10::1 fe80::1%eth0 fd10::a00:6; do ping -q -c 1 -w 30 $to; done");
-    // In fragments, of which the larger ones do not fit the other guest's link until the node has said so.
+    // A fragmented ping. The first try may fail, because the larger fragments exceed the other guest's MTU
+    // until the node has sent "packet too big".
     second.run("ping -q -c 1 -w 2 -s 3000 fd10::a00:5 || ping -q -c 1 -w 30 -s 3000 fd10::a00:5");
     let answer = first.run("dig +tries=5 @fd10::1 web.default.hearth.internal AAAA");
     assert!(answer.contains("status: NOERROR"), "{answer}");
@@ -326,7 +332,7 @@ async fn host_inside() {
     assert!(shell("nft list chain ip6 hearth_node01 guests_only").contains("packets 1 "));
     assert!(!neighbor.has_heard(b"through the host"));
 
-    // The administrator makes the host a router, and takes that back.
+    // The administrator makes the host a router, and then reverts that.
     shell("echo 1 > /proc/sys/net/ipv6/conf/all/forwarding");
     node.routed.count_now().await;
     uplink.arrives(&through, &neighbor, b"through the host").await;

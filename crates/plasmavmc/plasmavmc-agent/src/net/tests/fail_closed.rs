@@ -1,4 +1,5 @@
-//! Guests' traffic while the firewall is missing or outdated, and no agent repairs it.
+//! Tests that guests' traffic is blocked while the firewall is missing or outdated and no agent has repaired
+//! it yet.
 
 use std::net::UdpSocket;
 
@@ -17,7 +18,7 @@ fn bridged_ports_fail_closed() {
     Variant::default().run("tests::fail_closed::bridged_inside");
 }
 
-/// The guest's group admits only these ports.
+/// Sets the guest's security group to admit only these UDP ports.
 async fn open_ports(node: &Node, ports: &[u32]) {
     node.tell(vec![group(
         "web",
@@ -27,7 +28,7 @@ async fn open_ports(node: &Node, ports: &[u32]) {
     .await;
 }
 
-/// Sends a last datagram, and fails if a forbidden one has arrived before it.
+/// Sends a sentinel datagram until it arrives, and fails if a forbidden datagram has arrived first.
 async fn nothing_has_leaked(from: &Wire, to: &Wire, case: &str) {
     let started = Instant::now();
     loop {
@@ -117,7 +118,8 @@ async fn scenario(mut node: Node, dir: &Path, guest: &Wire, outside: &Wire) {
         assert!(host.recv(&mut [0; 16]).is_err(), "{case}");
     }
 
-    // What an older agent does to a running guest's tap. The gate must go with it, and then all of these packets do arrive.
+    // Simulate what an older agent does to a running guest's tap. That must remove the gate too. As a
+    // control, all of the forbidden packets then arrive once the ruleset is flushed.
     node.stop().await;
     let tap = tap_name(&guest.guest.id);
     shell(&format!(
@@ -129,7 +131,10 @@ async fn scenario(mut node: Node, dir: &Path, guest: &Wire, outside: &Wire) {
     outside.arrives(&to_closed_port, guest, b"forbidden").await;
     guest.arrives(&spoofed, outside, b"forbidden").await;
     guest.send_frame(&to_host);
-    until("the host hears the guest", || host.recv(&mut [0; 16]).is_ok()).await;
+    until("the host receives the guest's packet", || {
+        host.recv(&mut [0; 16]).is_ok()
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,4 +1,5 @@
-//! A real host behind a router has the address of a private network's gateway.
+//! Tests that a private network's gateway does not shadow a real host that has the same address behind a
+//! router.
 
 use std::net::UdpSocket;
 
@@ -25,7 +26,7 @@ async fn inside() {
     let other = variant.member("other", 1, 6);
     let real = variant.gateway(&member);
     shell(&format!("ip route add {real} via {}", router.address));
-    // As an older agent has left it.
+    // Set up the tap as an older agent would have left it.
     let tap = tap_name(&other.id);
     plasmavmc_hypervisor::tap::create(&tap, false).unwrap();
     shell(&format!("ip link set {tap} up; ip address add {real} dev {tap}"));
@@ -60,7 +61,7 @@ async fn inside() {
         .arrives(&member.frame(&ping), &member, b"for the gateway")
         .await;
     assert!(!router.has_heard(b"for the gateway"));
-    // What an older agent does after a rollback.
+    // An older agent must still be able to assign the gateway's address after a downgrade.
     shell(&format!(
         "ip address replace {real} dev {} nodad",
         tap_name(&member.guest.id)

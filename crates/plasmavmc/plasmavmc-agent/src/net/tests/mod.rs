@@ -1,5 +1,5 @@
-//! The fixture of the packet-level tests: a test holds the guests' side of the taps and sends what it likes through a real
-//! kernel, in a network namespace of its own.
+//! Fixture for the packet-level tests. Each test runs in its own network namespace, holds the guests' side of
+//! the taps, and sends arbitrary frames through a real kernel.
 
 mod bench;
 mod bridged;
@@ -34,20 +34,21 @@ use test_env::wait;
 
 pub(super) const LIMIT: Duration = Duration::from_secs(60);
 const SHARED6: &str = "fd77::/64";
-/// Tells the test inside a namespace its variant.
+/// The environment variable that passes the variant to the test inside the namespace.
 const VARIANT: &str = "HEARTH_TEST_VARIANT";
 
 /// The kind of port and traffic that a scenario runs with.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Variant {
-    /// The packets are IPv6.
+    /// Whether the test packets are IPv6.
     pub(super) ipv6: bool,
-    /// The index of the NICs.
+    /// The index of the guests' NICs.
     pub(super) nic: u8,
 }
 
 impl Variant {
-    /// The variant of this process. It panics outside [`Self::run`], so that no scenario touches the host's own network.
+    /// Returns the variant of this process. Panics outside [`Self::run`], so that no scenario can touch the
+    /// host's own network.
     pub(super) fn current() -> Self {
         let text = std::env::var(VARIANT).expect("this test is started by another, in a network namespace");
         let (ipv6, nic) = text.split_once(' ').unwrap();
@@ -99,7 +100,7 @@ impl Variant {
         guest
     }
 
-    /// A guest in the shared network.
+    /// Returns a guest in the shared network.
     pub(super) fn neighbor(self, id: &str, last: u8) -> Guest {
         let guest = Guest {
             mac: [2, 0, 0, 0, 0, last],
@@ -109,7 +110,7 @@ impl Variant {
         self.adapt(guest, SHARED6)
     }
 
-    /// A guest in a private network, all of which have the same addresses.
+    /// Returns a guest in a private network. All private networks use the same addresses.
     pub(super) fn member(self, id: &str, network: u16, last: u8) -> Guest {
         let guest = Guest {
             mac: [2, 0, 0, 0, u8::try_from(network).unwrap(), last],
@@ -122,7 +123,7 @@ impl Variant {
         self.adapt(guest, "fd10::/64")
     }
 
-    /// A guest's address in the variant's family.
+    /// Returns a guest's address in the variant's family.
     pub(super) fn address(self, guest: &Guest) -> IpAddr {
         guest
             .ipv6
@@ -143,7 +144,7 @@ pub(super) fn shell(script: &str) -> String {
     String::from_utf8(done.stdout).unwrap()
 }
 
-/// The word after `key` in the output of `ip`.
+/// Returns the word after `key` in the output of `ip`.
 pub(super) fn word_after<'a>(text: &'a str, key: &str) -> Option<&'a str> {
     text.split_whitespace().skip_while(|word| *word != key).nth(1)
 }
@@ -151,22 +152,25 @@ pub(super) fn word_after<'a>(text: &'a str, key: &str) -> Option<&'a str> {
 /// The guest's side of a tap.
 pub(super) struct Wire {
     pub(super) guest: Guest,
-    /// Its address in the variant's family.
+    /// The guest's address in the variant's family.
     pub(super) address: IpAddr,
     pub(super) host_mac: [u8; 6],
-    /// The tap is a port of a bridge, so frames are addressed to their receiver and not to the host.
+    /// Whether the tap is a bridge port, so that frames are addressed to their receiver instead of the host.
     pub(super) bridged: bool,
+    /// The frames that arrive at the guest, except for the neighbor requests that it answers.
     pub(super) heard: mpsc::Receiver<Vec<u8>>,
     tap: File,
 }
 
 impl Wire {
-    /// Plugs in; from then on the guest answers for its addresses, and listens.
+    /// Opens the guest's tap. From then on, the guest answers ARP and NDP for its addresses and records all
+    /// other frames.
     pub(super) fn plug(guest: &Guest) -> Self {
         Self::plug_into(&tap_name(&guest.id), guest)
     }
 
-    /// A host behind the node's interface `out0`, which has 192.0.2.1 and 2001:db8::1. It leads nowhere else.
+    /// Creates an external host behind the node's interface `out0`, which has 192.0.2.1 and 2001:db8::1.
+    /// Nothing else is reachable through that interface.
     pub(super) fn outside() -> Self {
         let variant = Variant::current();
         shell("ip tuntap add out0 mode tap; ip addr add 192.0.2.1/24 dev out0; ip link set out0 up");
@@ -181,7 +185,7 @@ impl Wire {
 
     pub(super) fn plug_into(name: &str, guest: &Guest) -> Self {
         let tap = plasmavmc_hypervisor::tap::open(name).unwrap();
-        // Whether the machine looks at reverse paths is its owner's choice; the rules must do without.
+        // Reverse-path filtering is up to the host's administrator, so the rules must work without it.
         for device in [name, "all"] {
             std::fs::write(format!("/proc/sys/net/ipv4/conf/{device}/rp_filter"), "0").unwrap();
         }
@@ -192,7 +196,7 @@ impl Wire {
         let own = guest.clone();
         std::thread::spawn(move || {
             let mut buffer = [0; 2048];
-            // Ends with the device.
+            // The loop ends when the device is deleted.
             while let Ok(n) = reading.read(&mut buffer) {
                 if let Some(reply) = packets::neighbor_reply(&buffer[..n], own.mac, own.address, own.ipv6) {
                     let _ = reading.write_all(&reply);
@@ -211,12 +215,12 @@ impl Wire {
         }
     }
 
-    /// The frame in which it sends a packet to the host.
+    /// Wraps a packet in a frame addressed to the host.
     pub(super) fn frame(&self, packet: &[u8]) -> Vec<u8> {
         frame(self.host_mac, self.guest.mac, packet)
     }
 
-    /// The frame in which it sends a packet for `other`.
+    /// Wraps a packet in a frame addressed to the next hop towards `other`.
     pub(super) fn frame_for(&self, other: &Self, packet: &[u8]) -> Vec<u8> {
         let next_hop = if self.bridged {
             other.guest.mac
@@ -226,7 +230,7 @@ impl Wire {
         frame(next_hop, self.guest.mac, packet)
     }
 
-    /// The frame of a UDP datagram for `other`.
+    /// Builds the frame of a UDP datagram to `other`.
     pub(super) fn text(&self, from: Socket, other: &Self, port: u16, text: &str) -> Vec<u8> {
         self.frame_for(other, &udp(from, (other.address, port), text))
     }
@@ -235,14 +239,14 @@ impl Wire {
         (&self.tap).write_all(frame).unwrap();
     }
 
-    /// Whether something was heard that has these bytes in it.
+    /// Consumes received frames, and returns whether one of them contains `bytes`.
     pub(super) fn has_heard(&self, bytes: &[u8]) -> bool {
         self.heard
             .try_iter()
-            .any(|heard| heard.windows(bytes.len()).any(|part| part == bytes))
+            .any(|frame| frame.windows(bytes.len()).any(|part| part == bytes))
     }
 
-    /// Sends a frame again and again until `at` hears `mark`.
+    /// Sends a frame repeatedly until `at` receives a frame that contains `mark`.
     pub(super) async fn arrives(&self, frame: &[u8], at: &Self, mark: &[u8]) {
         let started = Instant::now();
         while !at.has_heard(mark) {
@@ -256,14 +260,14 @@ impl Wire {
         }
     }
 
-    /// [`Self::arrives`] for a datagram between two of the wires' own ports.
+    /// [`Self::arrives`] for a UDP datagram between the two endpoints' own addresses.
     pub(super) async fn text_arrives(&self, from: u16, at: &Self, port: u16, text: &str) {
         let frame = self.text((self.address, from), at, port, text);
         self.arrives(&frame, at, text.as_bytes()).await;
     }
 }
 
-/// The network half of an agent.
+/// The networking part of an agent.
 pub(super) struct Node {
     pub(super) routed: Routed,
     pub(super) table: String,
@@ -273,7 +277,7 @@ pub(super) struct Node {
 }
 
 impl Node {
-    /// Its resolver is port 9 of the namespace's loopback.
+    /// Starts the agent's networking, with port 9 of the namespace's loopback as its resolver.
     pub(super) async fn start(name: &str, dir: &Path) -> Self {
         let tasks = Tasks::new();
         let resolver = loopback("127.0.0.1:9".parse().unwrap());
@@ -309,7 +313,8 @@ impl Node {
         drops[&tap_name(&wire.guest.id)][reason]
     }
 
-    /// Sends a frame once: it is counted as dropped for `reason` at `blamed`, and `victim` hears nothing of it.
+    /// Sends a frame once, and asserts that it is counted as dropped for `reason` on the port `blamed` and
+    /// that `victim` does not receive `mark`.
     pub(super) async fn is_dropped(
         &self,
         from: &Wire,
@@ -334,7 +339,8 @@ impl Node {
         );
     }
 
-    /// Runs nft commands in which `TABLE` is the node's table and `TAP` the wire's tap. The agent takes them for its own.
+    /// Runs nft commands in which `TABLE` stands for the node's table and `TAP` for the endpoint's tap. They
+    /// are marked as the agent's own, so that it does not repair them.
     pub(super) fn nft(&self, script: &str, wire: &Wire) {
         let script = script
             .replace("TABLE", &self.table)
@@ -361,7 +367,7 @@ pub(super) fn allow(protocol: &str, port: u32, group: &str) -> FirewallRule {
     }
 }
 
-/// A group that allows all egress.
+/// Returns a security group that allows all egress.
 pub(super) fn group(id: &str, ingress: Vec<FirewallRule>, members: &[&Guest]) -> SecurityGroup {
     let addresses = members.iter().flat_map(|guest| {
         [
@@ -377,6 +383,7 @@ pub(super) fn group(id: &str, ingress: Vec<FirewallRule>, members: &[&Guest]) ->
     }
 }
 
+/// Returns a security group that allows all traffic.
 pub(super) fn open() -> SecurityGroup {
     group("open", vec![allow("", 0, "")], &[])
 }

@@ -1,4 +1,5 @@
-//! Tunnels between three nodes, of which the third is behind a router. The test's own namespace is that router.
+//! Tests tunnels between three nodes, the third of which is behind a router. The test's own namespace is that
+//! router.
 
 use std::net::UdpSocket;
 
@@ -13,7 +14,8 @@ use crate::config::LanConfig;
 use crate::net::isolation_tests::in_namespace;
 use crate::net::{layout, restore_host};
 
-/// The router drops packets with a guest's address, as clouds do, and counts those of tunnels.
+/// Script that builds the test network. Its router drops packets with a guest's source address, as cloud
+/// networks do, and counts these and unencrypted tunnel packets.
 const NETWORK: &str = r#"
     mount -t tmpfs run /run && mkdir /run/disk
     echo 1 >/proc/sys/net/ipv4/ip_forward
@@ -139,7 +141,8 @@ impl Machine {
         });
     }
 
-    /// Its guest in the private network (0) or the shared one (1) talks with that of `other`.
+    /// Checks that this node's guest in the private (0) or shared (1) network exchanges datagrams with the
+    /// corresponding guest of `other`.
     fn talks_with(&self, other: &Self, network: usize, text: &str) {
         let ours = &self.wires[network];
         let theirs = &other.wires[network];
@@ -149,7 +152,7 @@ impl Machine {
         });
     }
 
-    /// The node itself talks with the shared network's guest of `other`.
+    /// Checks that the node itself exchanges datagrams with `other`'s guest in the shared network.
     fn talks_to_guest_of(&self, other: &Self) {
         let socket = on(&self.name, || UdpSocket::bind("0.0.0.0:5001").unwrap());
         let guest = &other.wires[1];
@@ -167,7 +170,7 @@ impl Machine {
         }
     }
 
-    /// Allows [`VIRTUAL_IP`] for its guest in the shared network.
+    /// Allows this node's guest in the shared network to use [`VIRTUAL_IP`].
     fn allow_virtual_ip(&self) {
         let runtime = &self.runtime;
         let routed = &self.node.routed;
@@ -180,7 +183,7 @@ impl Machine {
         });
     }
 
-    /// That guest takes the address, and `other` hears of it on `device`.
+    /// Makes that guest claim the virtual IP, and checks that `other` updates its neighbor entry on `device`.
     fn announces_virtual_ip(&self, other: &Self, device: &str) {
         let wire = &self.wires[1];
         let stale = "02:00:00:00:00:99";
@@ -223,7 +226,7 @@ fn cluster() -> ([Machine; 3], Overlay) {
     (machines, overlay)
 }
 
-/// Whether the router has seen unencrypted packets of guests since it was asked last.
+/// Whether the router has seen unencrypted guest packets since the last call.
 fn saw_clear_text() -> bool {
     !shell("nft reset counter ip router clear").contains("packets 0 ")
 }
@@ -233,7 +236,8 @@ fn saw_clear_text() -> bool {
 fn routed_inside() {
     let (machines, mut overlay) = cluster();
     let [first, second, third] = &machines;
-    // During an upgrade: the second node is told nothing and is nobody's peer, like an older agent.
+    // Simulate an upgrade: like an older agent, the second node gets no overlay configuration and is not
+    // listed as a peer.
     let upgrading = Overlay {
         peers: vec![first.peer(), third.peer()],
         multicast: true,
@@ -288,7 +292,7 @@ fn routed_inside() {
     machines.into_iter().for_each(Machine::stop);
 }
 
-/// The router sends a tunnel's packet, which arrives only while it is listed as a peer.
+/// Checks that a tunnel packet from the router arrives only while the router is listed as a peer.
 fn only_peers_get_in(node: &Machine, overlay: &Overlay) {
     let wire = &node.wires[0];
     let mac = shell("ip -n node01 -br link show hx1");

@@ -12,7 +12,7 @@ const IPV6: [u8; 2] = [0x86, 0xdd];
 /// An address and a port.
 pub(in crate::net) type Socket = (IpAddr, u16);
 
-/// An Ethernet frame around an IPv4, IPv6 or ARP packet.
+/// Wraps an IPv4, IPv6 or ARP packet in an Ethernet frame.
 pub(in crate::net) fn frame(to: [u8; 6], from: [u8; 6], packet: &[u8]) -> Vec<u8> {
     let kind = match packet[0] >> 4 {
         4 => IPV4,
@@ -54,7 +54,7 @@ fn length(bytes: usize) -> [u8; 2] {
     u16::try_from(bytes).unwrap().to_be_bytes()
 }
 
-/// An IP packet with the hop limit that neighbor discovery needs.
+/// Builds an IP packet with the hop limit that neighbor discovery requires.
 pub(in crate::net) fn ip(protocol: u8, from: IpAddr, to: IpAddr, body: &[u8]) -> Vec<u8> {
     let addresses = [octets(from), octets(to)].concat();
     if from.is_ipv6() {
@@ -79,7 +79,7 @@ pub(in crate::net) fn ip(protocol: u8, from: IpAddr, to: IpAddr, body: &[u8]) ->
     [&head[..], body].concat()
 }
 
-/// An IP packet whose body has a checksum at the offset `at`.
+/// Builds an IP packet, and writes the checksum of `body` at offset `at` within it.
 fn checksummed(protocol: u8, from: IpAddr, to: IpAddr, mut body: Vec<u8>, at: usize) -> Vec<u8> {
     let pseudo = match protocol {
         1 => Vec::new(),
@@ -92,7 +92,7 @@ fn checksummed(protocol: u8, from: IpAddr, to: IpAddr, mut body: Vec<u8>, at: us
         .concat(),
     };
     let sum = checksum(&[&pseudo[..], &body].concat());
-    // In UDP, 0 means that there is none.
+    // In UDP, a checksum of 0 means that there is no checksum.
     body[at..at + 2].copy_from_slice(&if sum == [0; 2] { [0xff; 2] } else { sum });
     ip(protocol, from, to, &body)
 }
@@ -107,7 +107,7 @@ pub(in crate::net) fn udp(from: Socket, to: Socket, data: impl AsRef<[u8]>) -> V
     checksummed(17, from.0, to.0, datagram, 6)
 }
 
-/// The first packet of a TCP connection.
+/// Builds the first packet of a TCP connection.
 pub(in crate::net) fn syn(from: Socket, to: Socket, data: &[u8]) -> Vec<u8> {
     let segment = [
         &ports(from, to)[..],
@@ -118,13 +118,13 @@ pub(in crate::net) fn syn(from: Socket, to: Socket, data: &[u8]) -> Vec<u8> {
     checksummed(6, from.0, to.0, segment, 16)
 }
 
-/// An ICMP or ICMPv6 message; `body` follows the checksum.
+/// Builds an ICMP or ICMPv6 message; `body` follows the checksum.
 pub(in crate::net) fn icmp(kind: u8, from: IpAddr, to: IpAddr, body: &[u8]) -> Vec<u8> {
     let protocol = if from.is_ipv6() { 58 } else { 1 };
     checksummed(protocol, from, to, [&[kind, 0, 0, 0][..], body].concat(), 2)
 }
 
-/// A neighbor solicitation (135) or advertisement (136) with a link-layer address.
+/// Builds a neighbor solicitation (135) or advertisement (136) with a link-layer address.
 pub(in crate::net) fn ndp(kind: u8, (mac, from): ([u8; 6], IpAddr), to: IpAddr, target: IpAddr) -> Vec<u8> {
     let (flags, option) = match kind {
         135 => (0, 1),
@@ -165,7 +165,7 @@ fn ipv4_at(frame: &[u8], at: usize) -> Ipv4Addr {
     Ipv4Addr::from(*frame[at..].first_chunk::<4>().unwrap())
 }
 
-/// The source of the UDP datagram in a frame.
+/// Returns the source of the UDP datagram in a frame.
 pub(in crate::net) fn source(frame: &[u8]) -> SocketAddr {
     let (address, at) = if frame[12..14] == IPV6 {
         (ipv6_at(frame, 22), 54)
@@ -175,7 +175,8 @@ pub(in crate::net) fn source(frame: &[u8]) -> SocketAddr {
     SocketAddr::new(address, u16::from_be_bytes([frame[at], frame[at + 1]]))
 }
 
-/// The answer of a host with these addresses to an ARP request or neighbor solicitation for one of them.
+/// Builds the reply of a host with these addresses, if `heard` is an ARP request or neighbor solicitation for
+/// one of them.
 pub(in crate::net) fn neighbor_reply(
     heard: &[u8],
     mac: [u8; 6],

@@ -1,4 +1,5 @@
-//! Compares the packet tracer with the kernel: random security groups, and real packets between all pairs of hosts.
+//! Compares the packet tracer's verdicts with the kernel's, using random security groups and real packets
+//! between all pairs of hosts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -42,7 +43,7 @@ fn random_rules(rng: &mut StdRng) -> Vec<SecurityRule> {
     (0..RULES_PER_GROUP).map(rule).collect()
 }
 
-/// A rule as the control plane sends it.
+/// Converts a rule to the form that the control plane sends.
 fn wire_rule(rule: &SecurityRule) -> FirewallRule {
     let (first, last) = rule
         .traffic
@@ -87,7 +88,7 @@ fn port(guest: &Guest, groups: &[&str]) -> Port {
     }
 }
 
-/// The project's guests with their groups. The last has no IPv6.
+/// Returns the project's guests with their security groups. The last guest has no IPv6.
 fn project(variant: Variant) -> Vec<(Guest, Vec<&'static str>)> {
     let mut blue = variant.member("blue", 2, 5);
     blue.address = Ipv4Addr::new(10, 1, 0, 5);
@@ -103,7 +104,7 @@ fn project(variant: Variant) -> Vec<(Guest, Vec<&'static str>)> {
     ]
 }
 
-/// A packet that was traced.
+/// A test packet and its trace.
 struct Probe {
     from: usize,
     to: usize,
@@ -112,7 +113,7 @@ struct Probe {
     traffic: Traffic,
 }
 
-/// The first packet of a connection that no other probe belongs to. It ends in `mark`.
+/// Builds the first packet of a connection that no other probe shares. Its payload ends in `mark`.
 fn packet(traffic: Traffic, from: IpAddr, to: IpAddr, serial: u16, mark: &[u8]) -> Vec<u8> {
     let source = 20_000 + serial;
     match traffic {
@@ -137,7 +138,8 @@ fn packet(traffic: Traffic, from: IpAddr, to: IpAddr, serial: u16, mark: &[u8]) 
     }
 }
 
-/// Every probe between two wires, by its mark. The project's wires come first, then another project's guest and the outside.
+/// Returns the probes between all pairs of endpoints, keyed by marker. `wires` lists the project's guests
+/// first, then another project's guest and the external host.
 fn probes(topology: &Topology, wires: &[Wire], round: u16) -> BTreeMap<Vec<u8>, Probe> {
     let mut probes = BTreeMap::new();
     let outside = wires.len() - 1;
@@ -146,7 +148,7 @@ fn probes(topology: &Topology, wires: &[Wire], round: u16) -> BTreeMap<Vec<u8>, 
         .filter(|(from, to)| from != to)
         .flat_map(|pair| [(pair, false), (pair, true)])
     {
-        // Each guest has a peer of its own outside, because NAT cannot tell flows without ports apart.
+        // Each guest uses a different external peer, because NAT cannot distinguish flows that have no ports.
         let address = |own: usize, other: usize| match (u8::try_from(other).unwrap() + 1, &wires[own].guest) {
             (last, _) if own == outside && ipv6 => {
                 Some(Ipv6Addr::new(0x2001, 0xdb8, 1, 0, 0, 0, 0, last.into()).into())
@@ -162,13 +164,14 @@ fn probes(topology: &Topology, wires: &[Wire], round: u16) -> BTreeMap<Vec<u8>, 
             let traffic: Traffic = match probe {
                 "ping" if ipv6 => Traffic::ICMPV6,
                 "ping" => Traffic::Icmp,
-                // Without ports, a packet in the other direction would be a reply.
+                // Use a different protocol in each direction. Without ports, the reverse packet would
+                // otherwise count as a reply.
                 "portless" => Traffic::Protocol(if from < to { 47 } else { 50 }),
                 other => other.parse().unwrap(),
             };
             let sender = Endpoint::Address(source);
             let receiver = Endpoint::Address(destination);
-            // It refuses packets that do not involve the project.
+            // The tracer rejects packets that do not involve the project.
             let Ok(trace) = trace(
                 topology,
                 &Packet {
@@ -205,11 +208,12 @@ fn probes(topology: &Topology, wires: &[Wire], round: u16) -> BTreeMap<Vec<u8>, 
     probes
 }
 
-/// Sends the probes until all that should arrive have, and returns the marks of those that reached their receiver.
+/// Sends the probes until all the expected ones have arrived, and returns the markers of those that reached
+/// their receiver.
 async fn send(probes: &BTreeMap<Vec<u8>, Probe>, wires: &[Wire]) -> BTreeSet<Vec<u8>> {
     let started = Instant::now();
     let mut arrived = BTreeSet::new();
-    // The second pass finds all neighbors resolved.
+    // Run at least two passes, because neighbors are resolved only during the first.
     for pass in 0.. {
         let missing = probes.iter().filter(|(mark, _)| !arrived.contains(*mark));
         let is_complete = missing
@@ -269,19 +273,19 @@ async fn inside() {
                     .map(wire_rule)
                     .collect::<Vec<_>>()
             };
-            let mut told = group(
+            let mut security_group = group(
                 id.as_str(),
                 side(Direction::Ingress),
                 &Vec::from_iter(members.map(|(guest, _)| guest)),
             );
-            told.egress = side(Direction::Egress);
-            told
+            security_group.egress = side(Direction::Egress);
+            security_group
         });
         node.tell(told.collect()).await;
         let probes = probes(&topology, &wires, round);
         let arrived = send(&probes, &wires).await;
         for (mark, Probe { trace, traffic, .. }) in &probes {
-            // The other project's guest allows everything, so what is `unknown` arrives.
+            // The other project's guest allows everything, so packets with the verdict `unknown` arrive.
             let expected = trace.verdict() != Verdict::Dropped;
             assert_eq!(
                 arrived.contains(mark),

@@ -1,4 +1,4 @@
-//! An uplink moves into a bridge and back, and the host stays reachable whatever goes wrong.
+//! Tests that an uplink moves into a bridge and back, and that the host stays reachable if the move fails.
 
 use plasmavmc_client::agent::BridgedNetwork;
 
@@ -24,7 +24,7 @@ const HOST: &str = "
     ip route add default via fe80::1 dev eth0
     ip route add 2001:db8:1::/64 via 2001:db8::fe
     until ip -br link show eth0 | grep -q ' UP ' && ! ip route | grep -q linkdown; do sleep 0.1; done";
-/// A firewall that lets no IPv4 in through a bridge. The router still answers over IPv6.
+/// A firewall that drops all IPv4 input from a bridge. The router is still reachable over IPv6.
 const CUT_OFF: &str =
     "nft 'table ip host { chain input { type filter hook input priority 0; iifname \"hbr*\" drop; }; }'";
 
@@ -119,7 +119,7 @@ async fn inside() {
         is_reachable();
     }
 
-    // The agent ends between the move and its confirmation. The rollback does not wait for another agent.
+    // The agent stops between the move and its confirmation. The rollback must happen without a new agent.
     shell(CUT_OFF);
     set_networks(&node, vec![uplink(6)]).await;
     until("the routes have moved", || {
@@ -131,7 +131,7 @@ async fn inside() {
     until("the move is rolled back", || host_network() == before).await;
     is_reachable();
 
-    // Had the shell died too, halfway, the next agent would find this, roll back, and try again.
+    // Simulate the shell dying halfway too. The next agent must roll back from this state and try again.
     shell(
         "ip link add hbr-eth0 up type bridge && ip link set eth0 master hbr-eth0 && ip -4 address flush dev eth0",
     );
@@ -173,7 +173,7 @@ async fn shared_inside() {
     })
     .await;
 
-    // The bridge stays, and is the same device, until its last user has gone.
+    // The same bridge device stays until its last user has released it.
     offer_to_all(2).await;
     let index = || shell("ip -o link show hbr-eth0 | cut -d: -f1");
     let first = index();

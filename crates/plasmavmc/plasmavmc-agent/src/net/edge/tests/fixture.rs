@@ -1,4 +1,4 @@
-//! Two nodes, their guests and a LAN client, each a network namespace with real sockets.
+//! Test fixture with two nodes, their guests and a LAN client. Each is a network namespace with real sockets.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -73,7 +73,8 @@ impl Namespace {
         String::from_utf8(output.stdout).unwrap()
     }
 
-    /// Connects to a guest's service, and returns its greeting: its name and the address that it sees.
+    /// Connects to a guest's service, and returns the stream and the greeting: the guest's name and the
+    /// client address that it sees.
     pub(super) fn connect(&self, address: &str) -> Option<(TcpStream, String)> {
         let stream = self
             .enter(|| TcpStream::connect_timeout(&address.parse().unwrap(), TIMEOUT))
@@ -87,6 +88,7 @@ impl Namespace {
         self.connect(address).map(|(_, greeting)| greeting)
     }
 
+    /// Connects repeatedly until the greeting is `expected`, and returns that connection.
     pub(super) fn reaches(&self, address: &str, expected: &str) -> TcpStream {
         let mut connected = None;
         eventually(&format!("{address} greets with `{expected}`"), || {
@@ -114,7 +116,7 @@ pub(super) fn echoes(mut stream: &TcpStream) -> bool {
     stream.write_all(b"ping\n").is_ok() && line(stream).as_deref() == Some("ping")
 }
 
-/// The name of the guest that answers a datagram.
+/// Sends a datagram, and returns the name of the guest that responds.
 pub(super) fn ask(socket: &UdpSocket) -> Option<String> {
     let mut buffer = [0; 64];
     socket.send(b"who").ok()?;
@@ -122,14 +124,16 @@ pub(super) fn ask(socket: &UdpSocket) -> Option<String> {
     String::from_utf8(buffer[..length].to_vec()).ok()
 }
 
-/// A guest with a greeting and echo on TCP port 80, its name on UDP port 53, and HTTP on port 8080.
+/// A simulated guest. It sends a greeting and then echoes on TCP port 80, replies with its name on UDP port
+/// 53, and serves HTTP on port 8080.
 pub(super) struct Vm {
     pub(super) namespace: Namespace,
     pub(super) guest: Guest,
     pub(super) http_status: Arc<AtomicU16>,
-    /// Its end of the last connection to port 80.
+    /// The guest's end of the last connection to port 80.
     pub(super) accepted: Arc<Mutex<Option<TcpStream>>>,
     nic: File,
+    /// The node's tap to which the guest's frames are copied.
     cable: Arc<Mutex<Option<File>>>,
 }
 
@@ -208,7 +212,7 @@ impl Vm {
         self.guest.instance.to_string()
     }
 
-    /// Nothing that the guest sends arrives any more.
+    /// Drops all frames that the guest sends from now on.
     pub(super) fn freeze(&self) {
         *self.cable.lock().unwrap() = None;
     }
@@ -223,7 +227,7 @@ impl Vm {
         *self.cable.lock().unwrap() = Some(tap);
     }
 
-    /// The steps of a live migration, in the agents' order.
+    /// Performs the network steps of a live migration, in the same order as the agents.
     pub(super) fn migrate(&self, from: &Node, to: &Node) {
         let standby = Guest {
             standby: true,
@@ -257,7 +261,7 @@ fn start_services(name: &'static str, accepted: Arc<Mutex<Option<TcpStream>>>, s
     });
 }
 
-/// The node `N` is `192.0.2.N` on the LAN and `198.51.100.N` on the cluster link.
+/// A node with its agent. Node `N` is `192.0.2.N` on the LAN and `198.51.100.N` on the cluster link.
 pub(super) struct Node {
     pub(super) routed: Routed,
     pub(super) namespace: Namespace,
@@ -372,7 +376,7 @@ impl Node {
         (self.routed, self.tasks) = start_agent(&self.namespace, self.number, &self.directory);
     }
 
-    /// Its devices, routes, nftables tables and files.
+    /// Lists the node's devices, routes, nftables tables and files.
     pub(super) fn traces(&self) -> String {
         let files = self.directory.path().display();
         self.namespace.sh(&format!(
@@ -395,7 +399,8 @@ impl Drop for Node {
     }
 }
 
-/// The LAN's client, which greets on port 80 too, and two nodes. `None` without the privileges.
+/// Creates the LAN client, which also sends a greeting on port 80, and two nodes. Returns `None` without root
+/// privileges.
 pub(super) fn cluster() -> Option<(Namespace, Node, Node)> {
     let Ok(lan) = Namespace::new() else {
         test_env::unsupported("network namespaces need root");

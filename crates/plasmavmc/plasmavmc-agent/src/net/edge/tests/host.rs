@@ -1,4 +1,4 @@
-//! What happens to a node's own network: repairs, findings, and port forwards on its address.
+//! Tests of a node's own network: repairs, findings, and port forwards on the node's address.
 
 use std::net::TcpListener;
 use std::time::Instant;
@@ -10,7 +10,7 @@ use super::fixture::Namespace;
 use super::*;
 use crate::net::routed::tap_name;
 
-/// What the agent sets up, as the usual tools show it, without what differs each time.
+/// Script that prints the kernel state which the agent sets up, without the values that differ between runs.
 const STATE: &str = r#"
     { ip -o link | cut -d' ' -f2-7 | sed 's/NO-CARRIER,//'; ip -o address show scope global | cut -d: -f2-
       ip -4 route show table all; ip -6 route show table all | grep fd00; ip -6 neighbor show proxy
@@ -20,7 +20,8 @@ const STATE: &str = r#"
       nft -s list ruleset | grep -v '4847\|generation_\|elements\|^\s*"'
     } | sed 's/index [0-9]*//' | sort; ip rule; ip -6 rule"#;
 
-/// `TAP` is a private network's. Each causes a kernel event.
+/// Commands that break the host's network, each of which causes a kernel event. `TAP` is replaced with the
+/// tap of a guest on a private network.
 const FAULTS: &[&str] = &[
     "ip link set eth1 down; ip link set eth1 up",
     "ip link set TAP down",
@@ -62,7 +63,7 @@ fn set_overlay(nodes: [&Node; 2], tunnel_shared: bool) {
     }
 }
 
-/// The networks in which a node's probe hears the other node.
+/// Returns the networks in which a node's probe gets a reply from the other node.
 fn reached(node: &Node) -> Vec<u16> {
     let probes = node.namespace.block_on(node.routed.probe_networks());
     probes
@@ -108,7 +109,7 @@ fn kernel_events_repair_the_host_and_the_rest_is_reported() {
             drop(late);
             let started = Instant::now();
             wait::until(&format!("{fault} is repaired"), fixture::LIMIT, || {
-                // Between two passes, so that the tools see no half-made change.
+                // Read the state between two reconciler passes, so that no partial change is visible.
                 let _between = one.namespace.block_on(one.routed.exclude_reconciler());
                 let now = one.namespace.sh(STATE);
                 wait::require(now == before, || {
@@ -157,7 +158,8 @@ fn kernel_events_repair_the_host_and_the_rest_is_reported() {
     one.reports(&[]);
 }
 
-/// With only the rules for taps, a load balancer does not reach the other node's backend.
+/// Checks that a Docker-style firewall, which accepts only traffic of taps, is reported because the load
+/// balancer cannot reach the other node's backend.
 pub(super) fn docker_is_reported(lan: &Namespace, node: &Node) {
     node.namespace.sh("iptables -N DOCKER-USER; iptables -A FORWARD -j DOCKER-USER
         iptables -I DOCKER-USER -i hv+ -j ACCEPT; iptables -I DOCKER-USER -o hv+ -j ACCEPT; iptables -P FORWARD DROP");
@@ -174,7 +176,8 @@ pub(super) fn docker_is_reported(lan: &Namespace, node: &Node) {
     node.reports(&[]);
 }
 
-/// Moves the node's LAN address to a bridge, and reaches the other node through it.
+/// Moves the node's LAN address to a bridge that passes frames to the firewall, routes to the other node
+/// through it, and checks that this is reported.
 pub(super) fn a_filtering_bridge_is_reported(lan: &Namespace, node: &Node) {
     if !std::path::Path::new("/proc/sys/net/bridge").exists() {
         return test_env::unsupported("bridged networks need the kernel module br_netfilter");
@@ -257,7 +260,7 @@ fn ports_of_a_nodes_own_address_are_forwarded_unless_the_node_listens() {
         own_service.accept().is_ok()
     });
     one.reports(&["port-forward-suspended"]);
-    // No event tells of this, so it takes the periodic pass.
+    // Closing the socket causes no kernel event, so only the periodic pass notices it.
     drop(own_service);
     lan.reaches("192.0.2.1:2222", &format!("near {CLIENT}"));
     one.plan(&[], &[]);

@@ -1,4 +1,4 @@
-//! External addresses, through a real kernel.
+//! Tests of external addresses against a real kernel.
 
 mod fixture;
 mod host;
@@ -31,7 +31,8 @@ fn attached(address: &str, vm: &Vm) -> EdgeAddress {
     }
 }
 
-/// The guest sends first on the connection that it accepted last, which `stream` is the other end of.
+/// Checks that data from the guest arrives without the client sending first. `stream` is the client's end of
+/// the connection that the guest accepted last.
 fn guest_sends_first(vm: &Vm, stream: &std::net::TcpStream) {
     vm.accepted
         .lock()
@@ -103,7 +104,7 @@ fn a_floating_ip_obeys_security_groups_and_moves_with_its_flows() {
         &[],
     );
     assert_eq!(ask(&flow).as_deref(), Some("second"));
-    // The flow also moves if the old rules are not known, as after a repair.
+    // The flow also moves if the old rules are unknown, as after a repair.
     one.routed.edge.state.blocking_lock().flows = Some(super::Flows::default());
     one.plan(&[attached(ADDRESS, &first)], &[]);
     assert_eq!(ask(&flow).as_deref(), Some("first"));
@@ -160,9 +161,9 @@ fn a_node_without_its_lease_answers_until_another_node_announces_the_address() {
     lan.reaches(WEB, &format!("old {CLIENT}"));
     two.plan(&[attached(ADDRESS, &new)], &[]);
     lan.reaches(WEB, &format!("new {CLIENT}"));
-    // With the new owner gone, only the old one could answer.
+    // Once the new owner has dropped the address, any response would come from the old owner.
     two.plan(&[], &[]);
-    eventually("the old node is silent", || {
+    eventually("the old node stops responding", || {
         lan.sh("ip neighbor flush all");
         lan.greeting(WEB).is_none()
     });
@@ -175,7 +176,7 @@ fn port_forwards_reach_guests_on_both_nodes_with_the_clients_address() {
     let far = Vm::new("far", 1, 5, None);
     one.run(&near, "outside");
     two.run(&far, "outside");
-    // `nodes` are those of the two guests.
+    // `nodes` holds the numbers of the nodes that run the two guests.
     let plan = |node: &Node, own: u8, nodes: [u8; 2]| {
         let forward = |vm: &Vm, at: u8, udp, (first_port, last_port), target_port| EdgeForward {
             udp,
@@ -279,14 +280,15 @@ fn a_load_balancer_uses_the_healthy_backends_of_both_nodes() {
         client.reaches(WEB, &format!("near {ADDRESS}"));
         client.reaches(WEB, "far 198.51.100.1");
     }
-    // Writing the rules cleans up the connections from before them. Those that they have balanced keep their backend.
+    // Rewriting the rules deletes connections that they did not translate. Balanced connections keep their
+    // backend.
     let balanced = ["far 198.51.100.1", &format!("near {ADDRESS}")].map(|backend| lan.reaches(WEB, backend));
     one.namespace.block_on(one.routed.edge.restore_rules());
     assert!(balanced.iter().all(echoes));
     host::docker_is_reported(&lan, &one);
     host::a_filtering_bridge_is_reported(&lan, &one);
     has_health(["", ""]);
-    // Relays are for the load balancer alone.
+    // Only the load balancer may connect to the relays.
     assert_eq!(lan.greeting("192.0.2.100:61000"), None);
     for relay in ["192.0.2.100:61000", "198.51.100.2:61010"] {
         assert_eq!(near.namespace.greeting(relay), None);
