@@ -1,4 +1,5 @@
-//! A real agent, a real guest (QEMU, TCG, the tiny image), and a control plane that says what is wanted.
+//! End-to-end tests of the agent with a real guest (the tiny image on QEMU with TCG) and a mock control
+//! plane.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
@@ -61,7 +62,7 @@ impl World {
     }
 
     fn data_dir(&self) -> PathBuf {
-        // Longer than a socket's path may be, with everything that is put below it.
+        // Long enough that the socket paths below it exceed the length limit of a Unix socket address.
         self.dir.path().join("d".repeat(70))
     }
 
@@ -69,7 +70,7 @@ impl World {
         let text = serde_json::json!({
             "service": {"name": "agent-node01", "data_dir": self.data_dir()},
             "tls": {"ca": self.agent_tls.ca, "cert": self.agent_tls.cert, "key": self.agent_tls.key},
-            // Nobody listens there: guests must not care.
+            // Nothing listens on this port. Guests must work without Chainfire.
             "chainfire_client": {"endpoints": ["127.0.0.1:9"]},
             "agent": {"node": "node01", "hubs": ["127.0.0.1:9", self.hub_address], "network": self.network,
                       "accelerator": "tcg", "resolver": self.resolver, "forward_ports": [22, 7]},
@@ -93,7 +94,7 @@ impl World {
     }
 }
 
-/// Guests outlive everybody, also a test that fails.
+/// Kills the remaining guests, which would otherwise outlive a failed test.
 impl Drop for World {
     fn drop(&mut self) {
         for folder in std::fs::read_dir(self.data_dir().join("vms"))
@@ -103,7 +104,7 @@ impl Drop for World {
         {
             let file = folder.path().join("qemu.pid");
             let pid = std::fs::read_to_string(&file).unwrap_or_default();
-            // A killed QEMU leaves its file behind, and its pid may be reused.
+            // A killed QEMU leaves its pid file behind, and the pid may have been reused.
             let command =
                 std::fs::read_to_string(format!("/proc/{}/cmdline", pid.trim())).unwrap_or_default();
             let is_same = command.split('\0').any(|word| file == Path::new(word));
@@ -118,7 +119,7 @@ async fn stop_agent(tasks: Tasks) {
     tasks.stop("test");
     assert!(
         tasks.finished(Duration::from_secs(20)).await,
-        "the agent does not stop"
+        "the agent did not stop"
     );
 }
 
@@ -154,10 +155,11 @@ fn assignment(image: &Path, nic: Nic) -> Assignment {
     }
 }
 
-/// A console as a viewer sees it.
+/// A client of the guest's serial console.
 struct Viewer {
     from: tonic::Streaming<ConsoleChunk>,
     to: tokio::sync::mpsc::Sender<Result<ConsoleChunk, tonic::Status>>,
+    /// Output that has been received but not yet consumed.
     seen: String,
 }
 
@@ -186,7 +188,7 @@ impl Viewer {
         }
     }
 
-    /// Reads until `marker` is there; what was read up to it is used up.
+    /// Reads until `marker` appears. Consumes and returns the output up to and including it.
     async fn until(&mut self, marker: &str) -> String {
         let started = Instant::now();
         loop {
@@ -233,6 +235,8 @@ async fn echo_until_answered(address: Ipv4Addr, port: u16) {
     assert_eq!(&answer, b"hello\n");
 }
 
+/// Sends an HTTP request to the agent's control socket. The path goes through `/proc/self/fd` because the
+/// real one is too long.
 async fn control(data_dir: &Path, request: &str) -> String {
     use std::os::fd::AsRawFd;
     let folder = std::fs::File::open(data_dir).unwrap();
@@ -269,7 +273,7 @@ fn left_behind(world: &World) -> Vec<String> {
     left
 }
 
-/// The whole life of a guest, with everything that the agent is there for.
+/// Takes a VM through its lifecycle: boot, consoles, an agent restart, stop, start, reset and deletion.
 async fn life(
     world: &mut World,
     mut wanted: Assignment,
@@ -309,7 +313,7 @@ async fn life(
     assert!(boot.contains(&format!("settings from {settings}")), "{boot}");
     echo_until_answered(echo.0, echo.1).await;
     println!("echo after {:.2} s", started.elapsed().as_secs_f64());
-    // Two viewers: one types, both see, the later one with history.
+    // With two viewers, both see what either types, and the later one also gets the earlier output.
     let mut second = Viewer::open(world, "c2").await;
     first.say("root\n").await;
     first.until("# ").await;
@@ -326,7 +330,7 @@ async fn life(
         guest_is_kept_in_its_place(&mut first, resolver).await;
     }
 
-    // The agent goes and comes back: same process, and the inventory tells so.
+    // Restart the agent. The guest keeps its process, and the new inventory reports it.
     stop_agent(agent).await;
     assert!(alive(running.pid), "the guest died with the agent");
     let agent = world.start_agent();
@@ -342,7 +346,7 @@ async fn life(
     assert_eq!(inventory.orphans, Vec::<String>::new());
     echo_until_answered(echo.0, echo.1).await;
 
-    // Switched off by the user, in good order; and on again, from the cached image.
+    // Stop the VM gracefully, then start it again from the cached image.
     wanted.generation = 2;
     wanted.power = Power::Off.into();
     let asked = Instant::now();
@@ -360,19 +364,20 @@ async fn life(
     let mut third = Viewer::open(world, "c3").await;
     assert!(
         third.seen.contains("powering off"),
-        "the history goes back to before the stop: {}",
+        "the history must include output from before the stop: {}",
         third.seen
     );
-    // A reset costs a boot and does not involve the network, so one mode is enough at the standard level.
+    // A reset takes a full boot and does not involve the network, so the standard test level checks it in
+    // only one network mode.
     if test_env::size(world.network == "user", true) {
         reset_twice(world, &mut third).await;
     }
     held_and_back(world, again.pid, agent).await;
 }
 
-/// `hearth down` stops the guests, the next start brings them back. Then the VM is deleted.
+/// Stops the guests as `hearth down` does, checks that the next agent starts them again, and deletes the VM.
 async fn held_and_back(world: &World, pid: u32, agent: Tasks) {
-    // The guest still boots and cannot hear the button: it is ended at once.
+    // The guest is still booting and would ignore the power button, so it is killed immediately.
     let answer = control(&world.data_dir(), "POST /stop-guests?deadline_s=0").await;
     assert!(answer.contains(&format!("\"forced\":[\"{VM}\"]")), "{answer}");
     assert!(!alive(pid));
@@ -417,12 +422,12 @@ async fn reset_twice(world: &mut World, viewer: &mut Viewer) {
     world.hub.send(hub_message::Kind::Action(stale));
     assert!(
         !world.hub.result("act-2", 0).await.ok,
-        "an action of another epoch was done"
+        "an action with a stale epoch was executed"
     );
 }
 
 impl Viewer {
-    /// Another viewer logs in; this one sees it.
+    /// Waits until this viewer has seen another viewer's login.
     async fn log_in_seen(&mut self) {
         self.until("web login: ").await;
         self.until("# ").await;
@@ -456,7 +461,7 @@ async fn user_mode() {
     world.hub_tasks.stop("test");
 }
 
-/// Runs the test `routed_mode_inside` in a network namespace of its own.
+/// Runs the test `routed_mode_inside` in a new network namespace.
 #[test]
 fn routed_mode() {
     if let Err(reason) = tiny::image() {
@@ -465,7 +470,7 @@ fn routed_mode() {
     let possible = Command::new("unshare")
         .args(["--net", "nft", "list", "tables"])
         .output();
-    if !possible.is_ok_and(|o| o.status.success()) || !Path::new("/dev/net/tun").exists() {
+    if !possible.is_ok_and(|result| result.status.success()) || !Path::new("/dev/net/tun").exists() {
         return test_env::unsupported("no privilege for network namespaces, no nft, or no /dev/net/tun");
     }
     let script = "ip link set lo up && exec \"$0\" --exact routed_mode_inside --ignored --nocapture";
@@ -517,12 +522,12 @@ async fn routed_mode_inside() {
     world.hub_tasks.stop("test");
 }
 
-/// What the guest may and may not do on its tap.
+/// Checks which traffic the guest may and may not send on its tap device.
 async fn guest_is_kept_in_its_place(viewer: &mut Viewer, resolver: UdpSocket) {
     let secret = tokio::net::TcpListener::bind("0.0.0.0:0").await.unwrap();
     let port = secret.local_addr().unwrap().port();
     viewer.seen.clear();
-    // Its questions reach the node's resolver.
+    // The guest's DNS queries reach the node's resolver.
     viewer.say("nslookup web.default.hearth.internal\n").await;
     let mut question = [0; 512];
     let n = timeout(Duration::from_secs(30), resolver.recv(&mut question))
@@ -536,13 +541,13 @@ async fn guest_is_kept_in_its_place(viewer: &mut Viewer, resolver: UdpSocket) {
     );
     viewer.say("\x03").await;
     viewer.until("# ").await;
-    // Other services of this machine do not answer it.
+    // The guest cannot reach other services on the host.
     viewer
         .say(&format!("nc -w 2 10.77.0.1 {port} </dev/null; echo code $?\n"))
         .await;
     let shown = viewer.until("code 1\r\n").await;
     assert!(!shown.contains("code 0"), "{shown}");
-    // Nor can it speak under another address.
+    // The guest cannot spoof its source address.
     viewer
         .say("ip addr add 10.77.0.99/32 dev eth0; ping -c 2 -W 1 -I 10.77.0.99 10.77.0.1\n")
         .await;

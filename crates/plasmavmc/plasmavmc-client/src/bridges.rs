@@ -18,7 +18,8 @@ pub struct BridgedNetworkConfig {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(example = "vmbr0")]
     pub bridge: Option<String>,
-    /// An interface that each node puts into a new bridge, to which it moves the interface's addresses and routes.
+    /// An interface that each node adds to a new bridge. The node moves the interface's addresses and routes
+    /// to the bridge.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uplink: Option<String>,
     /// The name of the bridge or uplink on nodes where it differs, by node.
@@ -40,7 +41,8 @@ pub struct BridgedNetworkConfig {
     /// The projects that may use the network.
     #[serde(default)]
     pub projects: Vec<String>,
-    /// Replaces the network's grants. Default: they stay as they are. A response has them next to `config`.
+    /// Replaces the network's grants. Default: the grants are unchanged. Responses have them next to
+    /// `config`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub grants: Option<BridgedGrants>,
 }
@@ -91,7 +93,7 @@ pub struct BridgedAddresses {
 pub struct BridgedNetworkCreate {
     /// Name, unique in the cluster.
     pub name: String,
-    /// Its settings.
+    /// The network's settings.
     pub config: BridgedNetworkConfig,
 }
 
@@ -99,17 +101,17 @@ pub struct BridgedNetworkCreate {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct BridgedNetwork {
-    /// Name, which VMs give as their `network`.
+    /// The name that VMs specify as their `network`.
     pub name: String,
-    /// Its settings. A project sees only `vlan`, `addresses` and `custom_macs`.
+    /// The network's settings. A project sees only `vlan`, `addresses` and `custom_macs`.
     pub config: BridgedNetworkConfig,
-    /// Its grants. A project does not see `trusted_projects`.
+    /// The network's grants. A project does not see `trusted_projects`.
     #[serde(default)]
     pub grants: BridgedGrants,
-    /// Its state on each node that runs VMs. Empty for a project.
+    /// The network's state on each node that runs VMs. Empty for a project.
     #[serde(default)]
     pub nodes: Vec<BridgedNetworkNode>,
-    /// Its VMs as `PROJECT/VM`; omitted in lists.
+    /// The VMs on the network, as `PROJECT/VM`; omitted in lists.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub vms: Vec<String>,
     /// Creation time (RFC 3339).
@@ -122,9 +124,9 @@ pub struct BridgedNetwork {
 pub struct BridgedNetworkNode {
     /// Name of the node.
     pub node: String,
-    /// `pending`, `ready` or `unavailable`. VMs are placed only where it is `ready`.
+    /// `pending`, `ready` or `unavailable`. VMs are placed only on nodes where the network is `ready`.
     pub state: String,
-    /// Why it is unavailable.
+    /// The reason that the network is unavailable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
 }
@@ -138,10 +140,7 @@ pub struct BridgedNetworkList {
 }
 
 impl PlasmaClient {
-    /// Creates a bridged network. The nodes set it up afterwards.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Creates a bridged network. The nodes set it up asynchronously.
     pub async fn create_bridged_network(
         &self,
         network: &BridgedNetworkCreate,
@@ -151,10 +150,7 @@ impl PlasmaClient {
             .await
     }
 
-    /// All bridged networks of the cluster, or those that are offered to a project.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Lists all bridged networks of the cluster, or those that are offered to a project.
     pub async fn list_bridged_networks(
         &self,
         project: Option<&Name>,
@@ -166,10 +162,7 @@ impl PlasmaClient {
         self.call("listing bridged networks", request).await
     }
 
-    /// One bridged network with its VMs.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Gets a bridged network, including its VMs.
     pub async fn get_bridged_network(&self, name: &Name) -> Result<BridgedNetwork, ClientError> {
         let request = self
             .rest
@@ -177,10 +170,7 @@ impl PlasmaClient {
         self.call("reading a bridged network", request).await
     }
 
-    /// Replaces the settings of a bridged network, and has nodes where its setup failed try again.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Replaces the settings of a bridged network. Nodes on which its setup failed try again.
     pub async fn update_bridged_network(
         &self,
         name: &Name,
@@ -194,9 +184,6 @@ impl PlasmaClient {
     }
 
     /// Deletes a bridged network that has no VMs.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn delete_bridged_network(&self, name: &Name) -> Result<(), ClientError> {
         self.remove(&format!("/v1/bridged-networks/{name}")).await
     }

@@ -1,16 +1,14 @@
-//! Checksums in the forms that publishers print them.
+//! Parses checksums in the formats in which image publishers provide them.
 
 use std::fmt;
 
-/// Largest checksum file.
+/// Maximum size of a checksum file.
 pub const MAX_FILE_BYTES: usize = 1 << 20;
 
-/// A hash function that is safe to rely on.
+/// A supported hash function. Later variants are stronger and are preferred.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Algorithm {
-    /// SHA-256.
     Sha256,
-    /// SHA-512.
     Sha512,
 }
 
@@ -23,28 +21,27 @@ impl fmt::Display for Algorithm {
     }
 }
 
-/// A digest that a file must have.
+/// The expected digest of a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Checksum {
-    /// The hash function.
     pub algorithm: Algorithm,
     /// Lower-case hexadecimal digits.
     pub digest: String,
 }
 
-/// UTF-8, or UTF-16 with a byte order mark as PowerShell writes it.
+/// Decodes a checksum file. It may be UTF-8, or UTF-16 with a byte order mark, as PowerShell writes it.
 #[must_use]
 pub fn decode(bytes: &[u8]) -> String {
     hearth_text::decode_lossy(bytes).unwrap_or_else(|_| String::from_utf8_lossy(bytes).into_owned())
 }
 
-/// Whether a line of the text has a digest.
+/// Returns whether any line of the text contains a digest.
 #[must_use]
 pub fn has_digest(text: &str) -> bool {
     text.lines().any(|line| parse_line(line).is_some())
 }
 
-/// The last segment of a URL's path, percent-decoded.
+/// Returns the last segment of a URL's path, percent-decoded.
 #[must_use]
 pub fn url_file_name(url: &str) -> String {
     let path = url.split(['?', '#']).next().unwrap_or(url);
@@ -69,16 +66,16 @@ pub fn url_file_name(url: &str) -> String {
     String::from_utf8_lossy(&name).into_owned()
 }
 
-/// One line with a digest.
+/// A parsed line that contains a digest.
 struct Line<'a> {
-    /// The algorithm as the line names it, if it does.
+    /// The algorithm's name, if the line has one.
     label: Option<&'a str>,
     digest: &'a str,
     file: Option<&'a str>,
 }
 
 impl Line<'_> {
-    /// `Err` describes a digest that cannot be used.
+    /// Validates the digest. The error describes why it cannot be used.
     fn checksum(&self) -> Result<Checksum, String> {
         let label = self
             .label
@@ -100,7 +97,7 @@ impl Line<'_> {
     }
 }
 
-/// `HEX`, `sha256:HEX`, `HEX  FILE`, `HEX *FILE`, `SHA256 (FILE) = HEX`, or `SHA256 HEX FILE`.
+/// Parses `HEX`, `sha256:HEX`, `HEX  FILE`, `HEX *FILE`, `SHA256 (FILE) = HEX`, or `SHA256 HEX FILE`.
 fn parse_line(line: &str) -> Option<Line<'_>> {
     // Shorter runs of digits are more likely words or sizes.
     let is_digest = |text: &str| text.len() >= 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
@@ -140,14 +137,16 @@ fn parse_line(line: &str) -> Option<Line<'_>> {
     is_digest(digest).then_some(Line { label, digest, file })
 }
 
-/// Picks the checksum of `file_name`. Other lines, such as those of a PGP signature, are skipped.
+/// Selects the checksum of `file_name` from a checksum file. Other lines, such as those of a PGP signature,
+/// are skipped.
 ///
 /// # Errors
 ///
-/// The end of a sentence about the text, if it has no usable checksum.
+/// Fails if the text has no usable checksum. The error is a predicate, such as "contains no digest", for the
+/// caller to append to a description of the text.
 pub fn select(text: &str, wanted: Option<Algorithm>, file_name: &str) -> Result<Checksum, String> {
     let mut lines: Vec<_> = text.split(['\n', '\r']).filter_map(parse_line).collect();
-    // A text about one file applies whatever the file is called here: it may have been renamed.
+    // If the text lists only one file, ignore its name, because the local file may have been renamed.
     if lines.iter().any(|line| line.file != lines[0].file) {
         lines.retain(|line| line.is_for(file_name));
         if lines.is_empty() {

@@ -1,7 +1,7 @@
-//! A VM's serial console, its screen or a backup of its disk, over a WebSocket.
+//! WebSocket streams of a VM: its serial console, its VNC screen, or a backup of one of its disks.
 //!
-//! Binary frames carry the console's bytes both ways. The server closes with code 1000 when the console ends, and
-//! with another code and a reason when it broke.
+//! Binary frames carry the bytes in both directions. The server closes with code 1000 when the stream ends
+//! normally, and with another code and a reason when it fails.
 
 use bytes::Bytes;
 use futures::{SinkExt, StreamExt};
@@ -18,7 +18,7 @@ use tokio_tungstenite::tungstenite::{Error as WsError, Message};
 
 use crate::rest::{ClientError, PlasmaClient, error_from};
 
-/// Longest until the console answers: the server waits for the node meanwhile.
+/// Timeout for opening a console. It includes the time that the server waits for the node.
 const OPEN_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(20);
 
 /// An open console.
@@ -30,27 +30,21 @@ pub struct Console {
 
 impl PlasmaClient {
     /// Opens a VM's serial console.
-    ///
-    /// # Errors
-    /// [`ClientError`]: as any call, before a byte of the console was seen.
     pub async fn console(&self, project: &Name, vm: &Name) -> Result<Console, ClientError> {
         self.socket(&format!("/v1/projects/{project}/vms/{vm}/console"))
             .await
     }
 
-    /// Opens its screen: RFB (RFC 6143).
-    ///
-    /// # Errors
-    /// As [`Self::console`].
+    /// Opens a VM's screen as an RFB (RFC 6143) stream.
     pub async fn vnc(&self, project: &Name, vm: &Name) -> Result<Console, ClientError> {
         self.socket(&format!("/v1/projects/{project}/vms/{vm}/vnc")).await
     }
 
-    /// Backs its boot disk or a volume up: first come 8 bytes (big-endian) that say the length, then a qcow2 file that is to be called
-    /// `name`. Where the changes after the backup `since` are known, it has only these, and that one as its backing file.
+    /// Streams a backup of a VM's boot disk or of one of its volumes.
     ///
-    /// # Errors
-    /// As [`Self::console`].
+    /// The stream consists of the length as 8 big-endian bytes, followed by a qcow2 file that should be saved
+    /// as `name`. If the changes since the backup `since` are known, the file contains only those and has
+    /// `since` as its backing file.
     pub async fn backup(
         &self,
         project: &Name,
@@ -82,7 +76,8 @@ impl PlasmaClient {
             .map_err(|_| self.transport("the console did not open within 20 seconds"))?
     }
 
-    /// With `follow`, at another server of the cluster if this one says that the VM's node is there.
+    /// Connects to `url`. If `follow` is set, follows one redirect to the server that the VM's node is
+    /// connected to.
     async fn open_console(&self, url: String, follow: bool) -> Result<Console, ClientError> {
         let ws_url = format!("wss{}", url.strip_prefix("https").unwrap_or(&url));
         let mut request = ws_url
@@ -106,7 +101,7 @@ impl PlasmaClient {
         let stream = TcpStream::connect((host.as_str(), port))
             .await
             .map_err(|e| self.transport(e))?;
-        // Keystrokes are single bytes: they must not wait for company.
+        // Disable Nagle's algorithm, which would delay single keystrokes.
         stream.set_nodelay(true).map_err(|e| self.transport(e))?;
         let server = ServerName::try_from(host.clone())
             .map_err(|_| ClientError::Setup(format!("`{host}` is neither a host name nor an address")))?;
@@ -133,10 +128,10 @@ impl PlasmaClient {
 }
 
 impl Console {
-    /// The next bytes of the console; `None` when it has ended. Cancel-safe.
+    /// Returns the console's next bytes, or `None` once it has ended. Cancel-safe.
     ///
     /// # Errors
-    /// [`ClientError::Transport`] with the reason when it broke.
+    /// [`ClientError::Transport`] with the reason if the stream failed.
     pub async fn recv(&mut self) -> Result<Option<Bytes>, ClientError> {
         loop {
             match self.socket.next().await {
@@ -156,13 +151,13 @@ impl Console {
     /// Sends bytes to the console.
     ///
     /// # Errors
-    /// [`ClientError::Transport`] when the connection broke.
+    /// [`ClientError::Transport`] if the connection failed.
     pub async fn send(&mut self, bytes: impl Into<Bytes>) -> Result<(), ClientError> {
         let sent = self.socket.send(Message::Binary(bytes.into())).await;
         sent.map_err(|error| self.broken(error))
     }
 
-    /// Says goodbye; errors do not matter any more.
+    /// Closes the connection, ignoring errors.
     pub async fn close(mut self) {
         let _ = self.socket.close(None).await;
     }

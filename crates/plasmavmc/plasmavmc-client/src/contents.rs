@@ -1,4 +1,4 @@
-//! The contents of disks: uploading into and downloading from a volume, and making an image of a VM.
+//! Uploads and downloads the contents of volumes, and creates images from VMs.
 
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom};
@@ -17,9 +17,9 @@ use crate::sparse::{Decoder, Encoder};
 use crate::types::Volume;
 use crate::{ClientError, PlasmaClient};
 
-/// Bytes of a file that are read at once.
+/// Number of bytes read from a file at a time.
 const READ_BYTES: u64 = 1 << 20;
-/// While only zeros are read, something is sent at multiples of this.
+/// While a file yields only zeros, a keep-alive is sent at each multiple of this offset.
 const KEEP_ALIVE_BYTES: u64 = 64 << 20;
 
 /// The parameters of an upload into a volume.
@@ -65,7 +65,7 @@ fn contents_path(project: &Name, volume: &Name) -> String {
     format!("/v1/projects/{project}/volumes/{volume}/contents")
 }
 
-/// Encodes a file or block device, without reading its holes.
+/// Converts a file or block device to the sparse encoding, without reading its holes.
 struct FileEncoder {
     file: File,
     size_bytes: u64,
@@ -116,6 +116,7 @@ impl FileEncoder {
         self.offset
     }
 
+    /// Returns the offset of the next chunk that may contain data.
     #[cfg(target_os = "linux")]
     fn next_data(&self) -> u64 {
         use nix::unistd::{Whence, lseek};
@@ -123,18 +124,15 @@ impl FileEncoder {
         match found {
             Ok(Ok(at)) => (at.unsigned_abs() / READ_BYTES * READ_BYTES).clamp(self.offset, self.size_bytes),
             Ok(Err(nix::Error::ENXIO)) => self.size_bytes,
-            // Holes are unknown here, so everything is read.
+            // The file system cannot report holes, so read everything.
             _ => self.offset,
         }
     }
 }
 
 impl PlasmaClient {
-    /// Replaces a volume's contents by a file; see [`VolumeUploadQuery::raw`]. `progress` receives the bytes read and
-    /// the total. The volume is unchanged unless the call succeeds. It has no timeout.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Replaces a volume's contents with a file; see [`VolumeUploadQuery::raw`]. `progress` receives the
+    /// bytes read and the total. The volume is unchanged unless the call succeeds. The call has no timeout.
     pub async fn upload_volume(
         &self,
         project: &Name,
@@ -175,11 +173,9 @@ impl PlasmaClient {
         .await
     }
 
-    /// Writes a volume's contents into an empty file, as a raw disk with holes for zeros, and returns their size.
-    /// `progress` receives the position and the total. The file is valid only if the call succeeds. It has no timeout.
-    ///
-    /// # Errors
-    /// [`ClientError`]; `path` names the file in it.
+    /// Writes a volume's contents into an empty file, as a raw disk with holes for zeros, and returns their
+    /// size. `progress` receives the position and the total. The file is valid only if the call succeeds.
+    /// `path` is used only in error messages. The call has no timeout.
     pub async fn download_volume(
         &self,
         project: &Name,
@@ -200,7 +196,7 @@ impl PlasmaClient {
             .send(request.query(&VolumeDownloadQuery { sparse: true }))
             .await?;
         let mut decoder = Decoder::default();
-        // A body that breaks off is reported below, as a truncated stream.
+        // If the body ends early, `finish` below reports the truncated stream.
         while let Ok(Some(bytes)) = response.chunk().await {
             decoder.push(&bytes);
             while let Some((offset, data)) = decoder.extent().map_err(invalid)? {
@@ -213,10 +209,7 @@ impl PlasmaClient {
         Ok(size_bytes)
     }
 
-    /// Makes an image of a VM's root disk that only this project can use. The call has no timeout.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Creates an image from a VM's root disk. Only this project can use the image. The call has no timeout.
     pub async fn create_image(
         &self,
         project: &Name,

@@ -7,7 +7,7 @@ use utoipa::ToSchema;
 
 use crate::{ClientError, PlasmaClient};
 
-/// The agent feature for passthrough.
+/// The feature name that an agent advertises if it supports passthrough.
 pub const FEATURE: &str = "passthrough";
 
 /// A PCI function or USB device of a node.
@@ -16,28 +16,28 @@ pub const FEATURE: &str = "passthrough";
 pub struct NodeDevice {
     /// `pci` or `usb`.
     pub bus: String,
-    /// Such as `0000:01:00.0`, or the USB port `1-2.3`.
+    /// A PCI address such as `0000:01:00.0`, or a USB port such as `1-2.3`.
     pub address: String,
-    /// Vendor and product, such as `10de:2684`.
+    /// Vendor and product ID, such as `10de:2684`.
     pub id: String,
-    /// Its name or class.
+    /// The device's name or class.
     pub description: String,
-    /// The host's driver for it.
+    /// The host driver that is bound to the device.
     pub driver: String,
-    /// All functions of an IOMMU group go to the same guest.
+    /// The device's IOMMU group. All functions of a group must be passed to the same guest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub iommu_group: Option<u32>,
-    /// Why it cannot be passed through.
+    /// The reason that the device cannot be passed through.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unavailable: Option<String>,
 }
 
-/// What a guest gets as one device.
+/// Host hardware that is passed to a guest as one device.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct MappedDevice {
-    /// Name of its node.
+    /// Name of the node that has the device.
     pub node: String,
     /// One USB port, or PCI functions that make up whole IOMMU groups, such as a GPU and its audio function.
     #[schema(min_items = 1, max_items = 8)]
@@ -52,10 +52,10 @@ pub struct DeviceMappingConfig {
     /// Interchangeable devices.
     #[serde(default)]
     pub devices: Vec<MappedDevice>,
-    /// The projects that may use them.
+    /// The projects that may use the devices.
     #[serde(default)]
     pub projects: Vec<String>,
-    /// Every project may use them.
+    /// Allow every project to use the devices.
     #[serde(default)]
     pub all_projects: bool,
 }
@@ -65,32 +65,32 @@ pub struct DeviceMappingConfig {
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct DeviceMappingCreate {
-    /// The name by which VMs ask for a device.
+    /// The name by which VMs request a device.
     #[schema(example = "gpu")]
     pub name: String,
-    /// Its settings.
+    /// The mapping's settings.
     pub config: DeviceMappingConfig,
 }
 
-/// A name for interchangeable devices. A project sees neither `config` nor `states`.
+/// A named set of interchangeable devices. A project sees neither `config` nor `states`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct DeviceMapping {
-    /// Its name.
+    /// Name of the mapping.
     pub name: String,
-    /// What its first device is.
+    /// Description of the mapping's first device.
     pub description: String,
-    /// Its settings.
+    /// The mapping's settings.
     pub config: DeviceMappingConfig,
     /// For each device of `config`: `free`, `used by PROJECT/VM`, or why it is unavailable.
     pub states: Vec<String>,
-    /// The number of its devices.
+    /// The number of devices in the mapping.
     pub total: u32,
-    /// How many of them a VM can get now.
+    /// The number of devices that are currently available to VMs.
     pub free: u32,
 }
 
-/// Device mappings, by name.
+/// A list of device mappings, ordered by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct DeviceMappingList {
     /// The mappings.
@@ -99,9 +99,6 @@ pub struct DeviceMappingList {
 
 impl PlasmaClient {
     /// Lists all device mappings, or those that a project may use.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn list_device_mappings(
         &self,
         project: Option<&Name>,
@@ -116,9 +113,6 @@ impl PlasmaClient {
     }
 
     /// Gets a device mapping.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn get_device_mapping(&self, name: &Name) -> Result<DeviceMapping, ClientError> {
         let request = self
             .rest
@@ -127,9 +121,6 @@ impl PlasmaClient {
     }
 
     /// Creates a device mapping.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn create_device_mapping(
         &self,
         name: &Name,
@@ -144,9 +135,6 @@ impl PlasmaClient {
     }
 
     /// Replaces the settings of a device mapping.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn update_device_mapping(
         &self,
         name: &Name,
@@ -160,9 +148,6 @@ impl PlasmaClient {
     }
 
     /// Deletes a device mapping that no VM uses.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn delete_device_mapping(&self, name: &Name) -> Result<(), ClientError> {
         self.remove(&format!("/v1/device-mappings/{name}")).await
     }

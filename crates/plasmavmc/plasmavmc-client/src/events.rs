@@ -1,4 +1,4 @@
-//! What happens in a project, as server-sent events (the WHATWG's HTML standard, section 9.2).
+//! A project's event stream, delivered as server-sent events (WHATWG HTML standard, section 9.2).
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -15,13 +15,13 @@ use utoipa::{IntoParams, ToSchema};
 use crate::rest::{ClientError, PlasmaClient};
 use crate::types::{Operation, Vm};
 
-/// The header that says after which event to go on.
+/// The request header with the id of the event after which the stream resumes.
 pub const LAST_EVENT: &str = "last-event-id";
-/// A server that is silent for so long is gone: it gives a sign of life more often.
+/// The connection is considered dead after this long without data. The server sends keep-alives more often.
 const SILENCE: Duration = Duration::from_secs(60);
-/// Pause before a stream that has ended is opened again.
+/// Delay before reconnecting a stream that has ended.
 const PAUSE: Duration = Duration::from_millis(500);
-/// Longest line that is read.
+/// Maximum length of a line. Longer lines are truncated.
 const MAX_LINE_BYTES: usize = 4 << 20;
 
 /// A change in a project. New kinds may be added; ignore those that you do not know.
@@ -48,13 +48,15 @@ pub struct EventQuery {
     pub after: Option<String>,
 }
 
-/// The events of a project. A connection that ends is made anew, and nothing is missed.
+/// A project's event stream. It reconnects automatically, without missing events.
 pub struct Events {
     client: PlasmaClient,
     path: String,
     body: Option<BoxStream<'static, Result<Bytes, reqwest::Error>>>,
     lines: Lines,
+    /// The stream position of the last event that was returned to the caller.
     told: Option<String>,
+    /// Whether a connection has been attempted, so that the next one must be delayed.
     begun: bool,
 }
 
@@ -67,7 +69,8 @@ impl fmt::Debug for Events {
 }
 
 impl PlasmaClient {
-    /// Follows a project, after the event with this id or from now on. Nothing is sent before the first [`Events::next`].
+    /// Follows a project's events, starting after the event with id `after`, or with new events if it is
+    /// `None`. No request is sent until the first call of [`Events::next`].
     #[must_use]
     pub fn events(&self, project: &Name, after: Option<String>) -> Events {
         Events {
@@ -85,16 +88,17 @@ impl PlasmaClient {
 }
 
 impl Events {
-    /// Where to go on after the last event that [`Events::next`] gave. Some before it may come again.
+    /// Returns the id from which to resume after the last event that [`Events::next`] returned. Resuming from
+    /// it may repeat some events.
     #[must_use]
     pub fn position(&self) -> Option<&str> {
         self.told.as_deref()
     }
 
-    /// Waits for the next event. After an error it can be called again.
+    /// Waits for the next event. It can be called again after an error.
     ///
     /// # Errors
-    /// [`ClientError`] when the server refuses, or cannot be reached for a while.
+    /// [`ClientError`] if the server rejects the request or stays unreachable.
     pub async fn next(&mut self) -> Result<Event, ClientError> {
         loop {
             if let Some((event, position)) = self.lines.events.pop_front() {
@@ -122,7 +126,7 @@ impl Events {
         if let Some(position) = &self.lines.position {
             request = request.header(LAST_EVENT, position);
         }
-        // The call itself has no end, but its answer begins soon.
+        // The streaming request has no overall timeout, but the response headers must arrive in time.
         let sent = tokio::time::timeout(SILENCE, self.client.send(request)).await;
         let response = sent.map_err(|silent| self.client.transport(silent))??;
         self.body = Some(response.bytes_stream().boxed());
@@ -130,21 +134,21 @@ impl Events {
     }
 }
 
-/// Reads the lines of a stream.
+/// Incremental parser for server-sent events.
 #[derive(Debug, Default)]
 struct Lines {
-    /// Of the line that has not ended.
+    /// The bytes of the current, unterminated line.
     rest: Vec<u8>,
     data: String,
     id: Option<String>,
-    /// Of the last event that was read.
+    /// The last event id that was parsed.
     position: Option<String>,
-    /// Those that nobody has taken yet, each with its position.
+    /// Parsed events that have not been returned yet, each with its position.
     events: VecDeque<(Event, Option<String>)>,
 }
 
 impl Lines {
-    /// What was cut off comes again.
+    /// Discards a partly received event. The server sends it again after reconnecting.
     fn forget_half(&mut self) {
         self.rest.clear();
         self.data.clear();
@@ -169,7 +173,7 @@ impl Lines {
             if let Some(id) = self.id.take() {
                 self.position = Some(id);
             }
-            // One that cannot be read is of a kind that this version does not know.
+            // Skip an event that cannot be decoded: it is of a kind that this version does not know.
             if let Ok(event) = crate::TOLERANCE.decode(self.data.as_bytes()) {
                 self.events.push_back((event, self.position.clone()));
             }

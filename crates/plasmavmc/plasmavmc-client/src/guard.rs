@@ -1,87 +1,92 @@
-//! What a node's guard, its agent and the control plane tell each other: two keys in the store, and a file on the node.
+//! State that a node's guard (its fencing agent) shares: a record and a lease key in Chainfire for the
+//! control plane, and a local file for the node agent.
 
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-/// Version of the record and of the file; readers take a higher one for one that they cannot read.
+/// Format version of the record and of the state file. Readers treat a higher version as unreadable.
 pub const FORMAT: u32 = 1;
-/// The file in the guard's data folder.
+/// Name of the state file in the guard's data directory.
 pub const STATE_FILE: &str = "guard.json";
-/// Below it, the guards' records.
+/// Key prefix of the guards' records.
 pub const RECORDS: &str = "/plasmavmc/v1/guards/";
-/// Below it, what hangs on the guards' leases.
+/// Key prefix of the keys that are attached to the guards' leases.
 pub const LEASES: &str = "/plasmavmc/v1/guardleases/";
 
-/// Key of a guard's record.
+/// Returns the key of a guard's record.
 #[must_use]
 pub fn record_key(node: &str) -> String {
     format!("{RECORDS}{node}")
 }
 
-/// Key that hangs on a guard's lease.
+/// Returns the key that is attached to a guard's lease, and so exists only while the lease does.
 #[must_use]
 pub fn lease_key(node: &str) -> String {
     format!("{LEASES}{node}")
 }
 
-/// A guard's record. It stays when the guard is gone: its revision tells one absence from the next.
+/// A guard's record in Chainfire. It outlives the guard's lease, so that its revision distinguishes one
+/// outage of the guard from the next.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GuardRecord {
-    /// [`FORMAT`].
+    /// The format version; see [`FORMAT`].
     pub version: u32,
-    /// The node.
     pub node: String,
-    /// The boot of its machine.
+    /// The boot id of the node's host.
     pub boot_id: String,
-    /// Which run of the guard.
+    /// Identifies one run of the guard process.
     pub incarnation: String,
-    /// Set by the control plane: from then on the node runs nothing movable, until its guard writes the record anew.
+    /// When the control plane fenced the node. From then on the node runs no movable (highly available)
+    /// guests, until its guard rewrites the record.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fenced_at_ms: Option<i64>,
 }
 
-/// A process that the guard has made stand still.
+/// A guest process that the guard has paused.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoppedProcess {
-    /// Process id.
     pub pid: u32,
     /// Start time in clock ticks since boot.
     pub start_ticks: u64,
 }
 
-/// The guard's file. All times are milliseconds of CLOCK_BOOTTIME, in the boot that it names.
+/// Contents of the guard's state file. All times are milliseconds of `CLOCK_BOOTTIME` and are valid only in
+/// the boot `boot_id`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GuardState {
-    /// [`FORMAT`].
+    /// The format version; see [`FORMAT`].
     pub format: u32,
-    /// The boot of the machine.
+    /// The boot id of the node's host.
     pub boot_id: String,
-    /// The last proof: the next guard counts from here.
+    /// The last time at which the node was proven not to be fenced. A restarted guard counts its deadlines
+    /// from here.
     pub basis_ms: Option<u64>,
-    /// Until when a movable guest may be started.
+    /// The deadline until which movable guests may be started.
     pub start_until_ms: Option<u64>,
-    /// Since when the lease is held without a loss: what the agent was told earlier may not be true any more.
+    /// Since when the lease has been held without interruption. Assignments that the agent received earlier
+    /// may be outdated.
     #[serde(default)]
     pub held_since_ms: Option<u64>,
-    /// Guests that stand still.
+    /// The guests that the guard has paused.
     #[serde(default)]
     pub stopped: Vec<StoppedProcess>,
-    /// The store's members, as it has listed them last.
+    /// The Chainfire members, as last listed.
     #[serde(default)]
     pub members: Members,
 }
 
-/// Who is asked whether the store has a quorum.
+/// The Chainfire members that the guard queries to find out whether the cluster has a quorum.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Members {
-    /// All of them, of whom a majority must say so.
+    /// The total number of members, including learners. Majorities are computed from it.
     pub count: usize,
-    /// `host:port` of those whose word counts.
+    /// The `host:port` addresses of the voting members, which are the ones queried.
     pub asked: Vec<String>,
 }
 
-/// The file in a guard's data folder; none when there is none, or none that can be read.
+/// Reads the state file in a guard's data directory. Returns `None` if it is missing, unreadable or of a
+/// newer format.
 #[must_use]
 pub fn read_state(data_dir: &Path) -> Option<GuardState> {
     let bytes = std::fs::read(data_dir.join(STATE_FILE)).ok()?;

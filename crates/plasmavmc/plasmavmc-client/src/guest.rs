@@ -1,4 +1,5 @@
-//! What a VM's guest agent offers: information about the guest, commands and files.
+//! Wire types and client calls for a VM's guest agent: guest information, command execution and file
+//! transfer.
 
 use std::collections::BTreeMap;
 
@@ -14,17 +15,17 @@ use utoipa::ToSchema;
 
 use crate::rest::{ClientError, PlasmaClient};
 
-/// The agent feature that these calls and the metrics need.
+/// The node agent feature that these calls and the metrics require.
 pub const FEATURE: &str = "guest_calls";
 /// Size limit of a command's standard input.
 pub const MAX_STDIN_BYTES: usize = 512 << 10;
-/// How much of each output stream of a command is returned.
+/// Maximum number of bytes returned from each output stream of a command.
 pub const MAX_OUTPUT_BYTES: usize = 4 << 20;
-/// The timeout of a command that sets none.
+/// The timeout of a command that does not specify one.
 pub const DEFAULT_EXEC_TIMEOUT_S: u32 = 300;
-/// The longest timeout of a command.
+/// The maximum timeout of a command.
 pub const MAX_EXEC_TIMEOUT_S: u32 = 86_400;
-/// How much of a file goes to or from the guest in one piece.
+/// Size of the chunks in which files are transferred to and from the guest.
 pub const FILE_CHUNK_BYTES: usize = 256 << 10;
 
 /// The state of a VM's guest agent.
@@ -36,9 +37,9 @@ pub enum GuestAgentState {
     NoChannel,
     /// No program in the guest listens on the channel.
     NotRunning,
-    /// It listens but does not respond, or the VM is paused.
+    /// The guest agent listens but does not respond, or the VM is paused.
     Unresponsive,
-    /// It responds.
+    /// The guest agent responds.
     Connected,
     /// A state that this client does not know.
     #[default]
@@ -46,18 +47,18 @@ pub enum GuestAgentState {
     Unknown,
 }
 
-/// How far a VM's firmware got.
+/// The boot progress of a VM's firmware.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum BootState {
-    /// It is looking for something to boot.
+    /// The firmware is looking for a boot device.
     Firmware,
-    /// It has started a boot loader.
+    /// The firmware has started a boot loader.
     Started,
-    /// It found nothing to boot.
+    /// The firmware found nothing to boot.
     Failed,
-    /// It was not observed.
+    /// The boot progress was not observed.
     #[default]
     #[serde(other)]
     Unknown,
@@ -69,9 +70,9 @@ pub enum BootState {
 pub struct GuestInfo {
     /// The state of the guest agent.
     pub agent: GuestAgentState,
-    /// How far the firmware got.
+    /// The boot progress of the firmware.
     pub boot: BootState,
-    /// Why it found nothing to boot.
+    /// The reason that the firmware found nothing to boot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub boot_failure: Option<String>,
     /// The guest has sent packets. Always false with user-mode networking.
@@ -96,11 +97,11 @@ pub struct GuestInfo {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct GuestInterface {
-    /// Its name in the guest.
+    /// The interface's name in the guest.
     pub name: String,
-    /// Its MAC address.
+    /// The interface's MAC address.
     pub mac: String,
-    /// Its addresses, such as `10.77.0.2/16`.
+    /// The interface's IP addresses, such as `10.77.0.2/16`.
     pub addresses: Vec<String>,
 }
 
@@ -130,14 +131,14 @@ pub struct ExecCreate {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum ExecState {
-    /// It is running, or a child of it still has its output open.
+    /// The command is running, or one of its children still has its output open.
     #[default]
     Running,
-    /// It has ended by itself.
+    /// The command has exited.
     Exited,
-    /// It was killed at its timeout.
+    /// The command was killed because it timed out.
     TimedOut,
-    /// It was killed on request.
+    /// The command was killed on request.
     Killed,
 }
 
@@ -145,29 +146,26 @@ pub enum ExecState {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct Exec {
-    /// Its process id in the guest.
+    /// The command's process id in the guest.
     pub pid: u32,
-    /// Its state.
+    /// The command's state.
     pub state: ExecState,
-    /// Its exit code, unless a signal ended it.
+    /// The exit code, unless a signal ended the command.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exit_code: Option<i64>,
-    /// The signal that ended it, or on Windows the exception code.
+    /// The signal that ended the command, or on Windows the exception code.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub signal: Option<i64>,
     /// The first 4 MiB of standard output, in Base64.
     pub stdout_base64: String,
     /// The first 4 MiB of standard error, in Base64.
     pub stderr_base64: String,
-    /// The end of an output stream is missing.
+    /// Whether standard output or standard error was truncated.
     pub truncated: bool,
 }
 
 impl PlasmaClient {
-    /// The state of a running VM's guest.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Gets the state of a running VM's guest.
     pub async fn guest_info(&self, project: &Name, vm: &Name) -> Result<GuestInfo, ClientError> {
         let path = format!("/v1/projects/{project}/vms/{vm}/guest");
         self.call("reading a guest's state", self.rest.request(Method::GET, &path))
@@ -175,9 +173,6 @@ impl PlasmaClient {
     }
 
     /// Starts a command in a guest.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn start_exec(
         &self,
         project: &Name,
@@ -192,10 +187,7 @@ impl PlasmaClient {
         .await
     }
 
-    /// The state of a command, after waiting up to `wait_s` seconds (at most 20) for it to end.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Gets the state of a command, after waiting up to `wait_s` seconds (at most 20) for it to end.
     pub async fn get_exec(
         &self,
         project: &Name,
@@ -204,7 +196,7 @@ impl PlasmaClient {
         wait_s: u32,
     ) -> Result<Exec, ClientError> {
         let path = format!("/v1/projects/{project}/vms/{vm}/exec/{pid}?wait_s={wait_s}");
-        // Much output from a slow guest takes longer than other calls.
+        // Use a longer timeout than other calls, because reading large output from a slow guest takes time.
         let request = self.rest.request(Method::GET, &path);
         self.call(
             "reading a command's state",
@@ -214,18 +206,12 @@ impl PlasmaClient {
     }
 
     /// Kills a command and its children.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn kill_exec(&self, project: &Name, vm: &Name, pid: u32) -> Result<(), ClientError> {
         self.remove(&format!("/v1/projects/{project}/vms/{vm}/exec/{pid}"))
             .await
     }
 
-    /// The contents of a file in a guest. If the transfer breaks, the stream ends with an error.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Streams the contents of a file in a guest. If the transfer fails, the stream ends with an error.
     pub async fn read_guest_file(
         &self,
         project: &Name,
@@ -244,7 +230,7 @@ impl PlasmaClient {
     /// Replaces the contents of a file in a guest. A new file gets the permissions `mode`.
     ///
     /// # Errors
-    /// [`ClientError`]. The file may have been written in part.
+    /// After an error, the file may have been partly written.
     pub async fn write_guest_file(
         &self,
         project: &Name,

@@ -1,4 +1,4 @@
-//! A VM's firmware and emulated devices, its CD-ROM drives, and what an image says about them.
+//! A VM's firmware, emulated devices and CD-ROM drives, and the defaults that an image provides for them.
 
 use hearth_types::Name;
 use reqwest::Method;
@@ -8,11 +8,12 @@ use utoipa::ToSchema;
 use crate::settings::{VmDetails, VmSettings, is_default};
 use crate::{ClientError, PlasmaClient};
 
-/// The agent feature for [`VmSettings::has_extended_hardware`], and for more than 64 KiB of user data.
+/// The agent feature that is required for [`VmSettings::has_extended_hardware`] and for more than 64 KiB of
+/// user data.
 pub const EXTENDED_FEATURE: &str = "extended_hardware";
-/// Most CD-ROM drives of a VM.
+/// Maximum number of CD-ROM drives of a VM.
 pub const MAX_CDROM_DRIVES: u8 = 2;
-/// Most data disks that a VM is created with.
+/// Maximum number of data disks that a VM can be created with.
 pub const MAX_DATA_DISKS: usize = 8;
 
 /// A VM's firmware.
@@ -63,9 +64,9 @@ pub enum NicModel {
 pub enum GuestOs {
     /// Linux.
     Linux,
-    /// Gets a USB tablet, a clock in local time and, under KVM, Hyper-V enlightenments.
+    /// Windows. The guest gets a USB tablet, a clock in local time and, under KVM, Hyper-V enlightenments.
     Windows,
-    /// Any other; treated like Linux.
+    /// Any other operating system; treated like Linux.
     Other,
 }
 
@@ -80,7 +81,7 @@ pub enum BootDevice {
     Cdrom,
 }
 
-/// What an image can be used as.
+/// The kind of medium that an image contains.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
@@ -94,7 +95,7 @@ pub enum ImageKind {
     HybridIso,
 }
 
-/// What a VM that is created from an image gets, unless the request says otherwise.
+/// Default settings for VMs that are created from an image. The create request can override them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 #[non_exhaustive]
@@ -108,13 +109,13 @@ pub struct ImageDefaults {
     /// Firmware and devices.
     #[serde(skip_serializing_if = "is_default")]
     pub settings: VmSettings,
-    /// The further disks of an appliance.
+    /// The additional disks of an appliance.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub data_disks: Vec<DataDisk>,
 }
 
 impl ImageDefaults {
-    /// Whether the image asks for nothing.
+    /// Returns whether the image specifies no defaults.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         is_default(self)
@@ -126,15 +127,15 @@ impl ImageDefaults {
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct DataDisk {
-    /// Name of the image that it is a copy of. Default: it is empty.
+    /// Name of the image to copy into the disk. Default: the disk is empty.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub image: Option<String>,
-    /// Size in bytes, rounded up to whole MiB. It is at least as large as its image.
+    /// Size in bytes, rounded up to whole MiB. The disk is at least as large as its image.
     pub size_bytes: u64,
 }
 
 impl DataDisk {
-    /// A copy of `image`, or an empty disk.
+    /// Describes a copy of `image`, or an empty disk if it is `None`.
     #[must_use]
     pub const fn new(image: Option<String>, size_bytes: u64) -> Self {
         Self { image, size_bytes }
@@ -152,7 +153,6 @@ pub struct Cdrom {
 }
 
 impl Cdrom {
-    /// `image` in `drive`.
     #[must_use]
     pub const fn new(drive: u8, image: String) -> Self {
         Self { drive, image }
@@ -170,7 +170,8 @@ pub struct CdromInsert {
 }
 
 impl VmSettings {
-    /// Keeps the later volumes on their buses when this one is detached. Returns whether the list had to change.
+    /// Updates `volume_buses` when the volume at `index` is detached, so that the later volumes stay on their
+    /// buses. Returns whether the list changed.
     pub fn remove_volume_bus(&mut self, index: usize) -> bool {
         let rest = self.volume_buses.get(index..).unwrap_or_default();
         let would_shift = rest.iter().any(|bus| Some(bus) != rest.first());
@@ -206,7 +207,7 @@ impl VmSettings {
             || !self.devices.is_empty()
     }
 
-    /// Whether the VM has SCSI, e1000e, vmxnet3, buses for its volumes, or no cloud-init drive.
+    /// Whether the VM uses SCSI, e1000e, vmxnet3 or per-volume buses, or has its cloud-init drive disabled.
     #[must_use]
     pub fn has_extended_hardware(&self) -> bool {
         matches!(self.disk_bus, Some(DiskBus::Scsi | DiskBus::Pvscsi))
@@ -215,7 +216,8 @@ impl VmSettings {
             || self.no_cloud_init
     }
 
-    /// Takes from `defaults` the firmware and device models that are not set here and do not contradict what is.
+    /// Fills the unset firmware and device models from `defaults`, except where they would contradict an
+    /// explicit setting.
     pub fn inherit_hardware(&mut self, defaults: &Self) {
         if self.has_secure_boot() {
             self.firmware.get_or_insert(Firmware::Uefi);
@@ -232,10 +234,7 @@ impl VmSettings {
 }
 
 impl PlasmaClient {
-    /// Puts an ISO image into a CD-ROM drive, numbered from 1, in place of what it holds.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Inserts an ISO image into a CD-ROM drive, replacing its current medium. Drives are numbered from 1.
     pub async fn insert_cdrom(
         &self,
         project: &Name,
@@ -249,10 +248,7 @@ impl PlasmaClient {
         self.change("inserting a CD", request).await
     }
 
-    /// Empties a CD-ROM drive, numbered from 1.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Ejects the medium from a CD-ROM drive. Drives are numbered from 1.
     pub async fn eject_cdrom(&self, project: &Name, vm: &Name, drive: u8) -> Result<VmDetails, ClientError> {
         let path = format!("/v1/projects/{project}/vms/{vm}/cdroms/{drive}");
         self.change("ejecting a CD", self.rest.request(Method::DELETE, &path))

@@ -1,4 +1,4 @@
-//! What a node's QEMU and CPU offer to guests.
+//! The capabilities of a node's QEMU and CPU.
 
 use hearth_types::Name;
 use reqwest::Method;
@@ -7,13 +7,14 @@ use utoipa::ToSchema;
 
 use crate::{ClientError, PlasmaClient};
 
-/// What a node offers to QEMU guests. The node's own fields are empty if its agent is too old to report them.
+/// A node's capabilities for QEMU guests. The per-node fields are empty if its agent is too old to report
+/// them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct NodeHost {
-    /// The installed QEMU, such as `7.2.22`.
+    /// The installed QEMU version, such as `7.2.22`.
     pub qemu_version: String,
-    /// Its machine types, oldest first.
+    /// The machine types that this QEMU supports, oldest first.
     pub machine_types: Vec<String>,
     /// The CPU models that the node can run.
     pub cpu_models: Vec<String>,
@@ -23,14 +24,14 @@ pub struct NodeHost {
     pub cpu_flags: Vec<String>,
     /// Optional features, which guests get where they are available.
     pub features: Vec<HostFeature>,
-    /// Its PCI and USB devices.
+    /// The node's PCI and USB devices.
     #[serde(default)]
     pub devices: Vec<crate::devices::NodeDevice>,
-    /// What the node's agent supports, such as `uefi` or `tpm`.
+    /// The features that the node's agent supports, such as `uefi` or `tpm`.
     pub agent_features: Vec<String>,
     /// The named CPU models that every node can run.
     pub cluster_cpu_models: Vec<String>,
-    /// What the CPU model `baseline` stands for now; empty if no node reports its models.
+    /// The CPU model that `baseline` currently resolves to; empty if no node reports its models.
     pub cluster_cpu_baseline: String,
 }
 
@@ -38,17 +39,17 @@ pub struct NodeHost {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct HostFeature {
-    /// Such as `confinement` or `vhost-net`.
+    /// The feature's name, such as `confinement` or `vhost-net`.
     pub name: String,
-    /// Whether guests that start now get it.
+    /// Whether newly started guests get the feature.
     pub available: bool,
-    /// Why not.
+    /// The reason that the feature is unavailable.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub reason: String,
 }
 
 impl HostFeature {
-    /// A feature that is available unless a reason is given.
+    /// Creates a feature that is available unless `missing` gives a reason.
     #[must_use]
     pub fn new(name: String, missing: Option<String>) -> Self {
         Self {
@@ -59,7 +60,7 @@ impl HostFeature {
     }
 }
 
-/// The machine type of a VM, and what its guest runs with.
+/// The machine type of a VM, and the platform that its guest is running on.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct VmPlatform {
@@ -72,16 +73,13 @@ pub struct VmPlatform {
     /// The version of the running guest's QEMU process.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub qemu_version: String,
-    /// Whether that process runs as a user of its own.
+    /// Whether the QEMU process runs as a dedicated user.
     #[serde(default)]
     pub confined: bool,
 }
 
 impl PlasmaClient {
-    /// What a node offers to QEMU guests.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Gets a node's capabilities for QEMU guests.
     pub async fn get_node_host(&self, node: &Name) -> Result<NodeHost, ClientError> {
         let path = format!("/v1/nodes/{node}/host");
         self.call(

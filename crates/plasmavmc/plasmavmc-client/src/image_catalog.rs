@@ -1,4 +1,4 @@
-//! Well-known cloud images, and where their publishers keep the current build.
+//! A catalog of well-known cloud images, with the URLs of their publishers' current builds.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -12,7 +12,7 @@ pub struct CatalogImage {
     pub user: String,
     /// URL of the current build.
     pub url: String,
-    /// URL of the file with its checksum.
+    /// URL of the image's checksum file.
     pub checksum_url: String,
 }
 
@@ -104,7 +104,7 @@ const ENTRIES: [Entry; 6] = [
     },
 ];
 
-/// Every image, at its publisher or at a mirror that replaces the publisher's scheme and host.
+/// Returns all catalog images. If `mirror` is set, it replaces the publisher's scheme and host in the URLs.
 #[must_use]
 pub fn images(mirror: Option<&str>) -> Vec<CatalogImage> {
     let locate = |entry: &Entry| {
@@ -119,7 +119,7 @@ pub fn images(mirror: Option<&str>) -> Vec<CatalogImage> {
     ENTRIES.iter().map(locate).collect()
 }
 
-/// The image of that name, in which case is ignored and a dot equals a hyphen.
+/// Finds a catalog image by name. The comparison ignores case and treats dots and hyphens as equal.
 #[must_use]
 pub fn find(name: &str, mirror: Option<&str>) -> Option<CatalogImage> {
     let label = |name: &str| name.to_ascii_lowercase().replace('.', "-");

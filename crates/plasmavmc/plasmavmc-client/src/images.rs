@@ -17,8 +17,8 @@ use crate::{ClientError, PlasmaClient};
 
 /// The name of an image: like a [`Name`], but dots are allowed, as in `ubuntu-24.04`.
 ///
-/// A dot and a hyphen are interchangeable, so `ubuntu-24-04` names the same image. That spelling is the one that
-/// servers and clients which know only [`Name`] see.
+/// A dot and a hyphen are interchangeable, so `ubuntu-24-04` names the same image. Servers and clients that
+/// support only [`Name`] see the spelling with hyphens.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct ImageName {
@@ -26,7 +26,7 @@ pub struct ImageName {
     label: Name,
 }
 
-/// A text that is not an [`ImageName`].
+/// The error for a string that is not a valid [`ImageName`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "`{}` is not a valid image name; use 1 to 63 of a-z, 0-9, . and -, begin with a letter, and end with a letter or digit",
@@ -41,7 +41,7 @@ impl ImageName {
         &self.text
     }
 
-    /// The name with hyphens for dots. Names with equal labels refer to the same image.
+    /// The name with dots replaced by hyphens. Names with equal labels refer to the same image.
     #[must_use]
     pub const fn label(&self) -> &Name {
         &self.label
@@ -95,7 +95,7 @@ pub struct ProjectImage {
     /// Name, unique among the project's own images or among the public ones.
     #[schema(value_type = String, example = "ubuntu-24.04")]
     pub name: ImageName,
-    /// Whether every project can use it.
+    /// Whether every project can use the image.
     pub public: bool,
     /// Format of the stored file.
     pub format: ImageFormat,
@@ -113,10 +113,10 @@ pub struct ProjectImage {
     /// Warnings from the import, such as that the disk cannot boot.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
-    /// What it can be used as.
+    /// The kind of medium that the image contains.
     #[serde(default)]
     pub kind: ImageKind,
-    /// What a VM that is created from it gets, unless the request says otherwise.
+    /// Default settings for VMs that are created from the image. The create request can override them.
     #[serde(default, skip_serializing_if = "ImageDefaults::is_empty")]
     pub defaults: ImageDefaults,
 }
@@ -143,9 +143,9 @@ impl From<Image> for ProjectImage {
 /// The upload that an image was unpacked or converted from.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ImageSource {
-    /// Its formats, outermost first, such as `xz`, `tar`, `raw`.
+    /// The upload's formats, outermost first, such as `xz`, `tar`, `raw`.
     pub formats: Vec<String>,
-    /// Its SHA-256.
+    /// The upload's SHA-256.
     pub sha256: String,
 }
 
@@ -172,11 +172,10 @@ pub struct ImageImportQuery {
 /// A file to import. The server unpacks and converts it.
 #[derive(Clone, Debug)]
 pub struct ImageImport {
-    /// The name that the image gets.
+    /// The name of the new image.
     pub name: ImageName,
     /// See [`ImageImportQuery::format`].
     pub format: Option<ImageFormat>,
-    /// The file.
     pub path: PathBuf,
     /// The file's SHA-256; computed if `None`.
     pub sha256: Option<String>,
@@ -184,9 +183,6 @@ pub struct ImageImport {
 
 impl PlasmaClient {
     /// Lists the project's own images and the public ones.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn list_project_images(&self, project: &Name) -> Result<ProjectImageList, ClientError> {
         let path = format!("/v1/projects/{project}/images");
         self.call("listing images", self.rest.request(Method::GET, &path))
@@ -194,9 +190,6 @@ impl PlasmaClient {
     }
 
     /// Gets the project's own image of that name, or else the public one.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn get_project_image(
         &self,
         project: &Name,
@@ -207,11 +200,8 @@ impl PlasmaClient {
             .await
     }
 
-    /// Imports a file as an image that only this project can use. `progress` receives the bytes sent and the total.
-    /// The call has no timeout, because the server converts the file before it responds.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Imports a file as an image that only this project can use. `progress` receives the bytes sent and the
+    /// total. The call has no timeout, because the server converts the file before it responds.
     pub async fn import_project_image(
         &self,
         project: &Name,
@@ -223,9 +213,6 @@ impl PlasmaClient {
     }
 
     /// Imports a file as a public image; otherwise like [`Self::import_project_image`].
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn import_public_image(
         &self,
         import: &ImageImport,
@@ -235,18 +222,12 @@ impl PlasmaClient {
         self.put_image(&path, import, progress).await
     }
 
-    /// Deletes one of the project's own images; never a public one.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Deletes one of the project's own images. Public images are never deleted by this call.
     pub async fn delete_project_image(&self, project: &Name, name: &ImageName) -> Result<(), ClientError> {
         self.remove(&image_path(project, name, "")).await
     }
 
     /// Makes one of the project's images public.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn publish_image(&self, project: &Name, name: &ImageName) -> Result<ProjectImage, ClientError> {
         let path = image_path(project, name, "/publish");
         self.change("publishing an image", self.rest.request(Method::POST, &path))
@@ -254,9 +235,6 @@ impl PlasmaClient {
     }
 
     /// Makes a public image private to the project.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn unpublish_image(
         &self,
         project: &Name,

@@ -1,14 +1,17 @@
-//! What others need to talk to PlasmaVMC: the REST wire types, a typed client for them, the node agent's
-//! protocol and the published names of running VMs.
+//! Client library for PlasmaVMC: the REST wire types, a typed REST client, the node agent's protocol, and the
+//! published DNS names of running VMs.
 //!
-//! It does not know how the server stores anything, how it places a VM, or how an agent makes one run.
+//! This crate does not know how the server stores state or places VMs, or how an agent runs them.
 //!
-//! Entry points: [`PlasmaClient`] for people's tools, [`agent`] for the node agent and the server,
-//! [`names`] for whoever serves the names of running VMs, [`relay`] for whoever answers guests' questions about names,
-//! [`events`] for whoever follows a project.
+//! Entry points:
+//! - [`PlasmaClient`] for user-facing tools
+//! - [`agent`] for the node agent and the server
+//! - [`names`] for DNS servers that serve the names of running VMs
+//! - [`relay`] for resolvers that answer guests' DNS queries
+//! - [`events`] for clients that follow a project's events
 //!
-//! Invariants: wire types only ever gain optional fields; [`names::PublishedName::key`] and
-//! [`names::parse`] agree with each other.
+//! Invariants: wire types change only by gaining optional fields, and [`names::parse`] accepts the keys that
+//! [`names::PublishedName::key`] produces.
 
 /// The node agent's protocol (`proto/hearth/agent/v1/agent.proto`): messages, client and server stubs.
 #[allow(

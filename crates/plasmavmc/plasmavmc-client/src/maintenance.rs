@@ -1,4 +1,4 @@
-//! Maintenance mode: a node is drained, and its VMs return afterwards.
+//! Node maintenance mode: the node's VMs are migrated away, and migrated back afterwards.
 
 use hearth_types::Name;
 use reqwest::Method;
@@ -25,14 +25,13 @@ pub enum MaintenanceState {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct Maintenance {
-    /// The phase.
+    /// The current phase.
     pub state: MaintenanceState,
-    /// Number of VMs that are to be on the node again after maintenance.
+    /// Number of VMs that will be migrated back to the node after maintenance.
     pub vms_to_return: usize,
 }
 
 impl Maintenance {
-    /// A node in this phase.
     #[must_use]
     pub const fn new(state: MaintenanceState, vms_to_return: usize) -> Self {
         Self { state, vms_to_return }
@@ -49,10 +48,7 @@ pub struct MaintenanceUpdate {
 }
 
 impl PlasmaClient {
-    /// The maintenance mode of a node.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Gets the maintenance mode of a node.
     pub async fn get_maintenance(&self, node: &Name) -> Result<Maintenance, ClientError> {
         let path = format!("/v1/nodes/{node}/maintenance");
         self.call(
@@ -63,9 +59,6 @@ impl PlasmaClient {
     }
 
     /// Enables or disables maintenance mode.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn set_maintenance(&self, node: &Name, enabled: bool) -> Result<Maintenance, ClientError> {
         let request = self
             .rest

@@ -13,18 +13,18 @@ use utoipa::ToSchema;
 use crate::agent::{UsageCounters, UsageHistory};
 use crate::rest::{ClientError, PlasmaClient};
 
-/// How far back the history goes.
+/// The length of the recorded history.
 pub const MAX_HISTORY_S: u64 = 30 * 86_400;
 
-/// One quantity that is measured.
+/// The definition of one metric.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Metric {
-    /// Its Prometheus name after `hearth_vm_` or `hearth_node_`.
+    /// The Prometheus name, without the prefix `hearth_vm_` or `hearth_node_`.
     pub name: &'static str,
-    /// Its description.
+    /// The Prometheus help text.
     pub help: &'static str,
-    /// It only grows. The history has its rate.
+    /// Whether the metric is a monotonic counter. The history stores a counter's rate.
     pub is_counter: bool,
 }
 
@@ -60,7 +60,7 @@ pub const METRICS: [Metric; 12] = [
     ),
 ];
 
-/// The values of [`METRICS`].
+/// Returns the values of `counters` in the order of [`METRICS`].
 #[must_use]
 pub fn values(counters: &UsageCounters) -> [Option<f64>; METRICS.len()] {
     let mut values = [
@@ -87,7 +87,7 @@ pub fn values(counters: &UsageCounters) -> [Option<f64>; METRICS.len()] {
 pub struct Exposition(Vec<(String, UsageCounters)>);
 
 impl Exposition {
-    /// Adds what a node has reported.
+    /// Adds the counters that a node has reported.
     pub fn add(&mut self, node: &str, counters: Vec<UsageCounters>) {
         self.0
             .extend(counters.into_iter().map(|one| (node.to_owned(), one)));
@@ -131,7 +131,8 @@ impl Collector for Exposition {
     }
 }
 
-/// Label values are names and ids. Nothing else that a node sends may reach the output.
+/// Sanitizes a label value. Valid values are names and ids, so any other character that a node sends is
+/// replaced.
 fn label(value: &str) -> String {
     value.replace(|c: char| !c.is_ascii_alphanumeric() && c != '-', "_")
 }
@@ -146,7 +147,7 @@ pub struct MetricHistory {
     pub points: Vec<MetricPoint>,
 }
 
-/// Average usage over one step. What is not measured is null.
+/// Average usage over one step. Values that were not measured are null.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct MetricPoint {
@@ -174,7 +175,7 @@ pub struct MetricPoint {
     pub network_transmit_bytes_per_s: Option<f64>,
     /// Space used on the file system of a node's data directory.
     pub storage_used_bytes: Option<f64>,
-    /// Size of that file system.
+    /// Size of the file system of a node's data directory.
     pub storage_size_bytes: Option<f64>,
 }
 
@@ -209,10 +210,7 @@ impl From<UsageHistory> for MetricHistory {
 }
 
 impl PlasmaClient {
-    /// A VM's usage over the last `since_s` seconds.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Gets a VM's usage over the last `since_s` seconds.
     pub async fn vm_metrics(
         &self,
         project: &Name,
@@ -224,10 +222,7 @@ impl PlasmaClient {
             .await
     }
 
-    /// A node's usage over the last `since_s` seconds.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Gets a node's usage over the last `since_s` seconds.
     pub async fn node_metrics(&self, node: &Name, since_s: u64) -> Result<MetricHistory, ClientError> {
         let path = format!("/v1/nodes/{node}/metrics?since_s={since_s}");
         self.call("reading metrics", self.rest.request(Method::GET, &path))

@@ -1,4 +1,4 @@
-//! Copies a detached volume: within this node, to another, or from another.
+//! Copies a detached volume, either within this node or between two nodes.
 
 use plasmavmc_client::agent::{MoveVolume, StorageReport, VolumeCopy};
 use serde::{Deserialize, Serialize};
@@ -13,18 +13,22 @@ use crate::error::{MigrationError, VmError};
 use crate::node::Node;
 use crate::volumes::INCOMING;
 
+/// First message of the sending node: the task that it serves and the files that follow.
 #[derive(Serialize, Deserialize)]
 struct Greeting {
     task: String,
     files: Manifest,
 }
 
+/// Runs this node's part of the move. The node that has a destination (`to`) writes the new copy; the other
+/// node sends the volume.
 pub(super) async fn run(node: &Node, task: &MoveVolume, reporter: &Reporter) -> Result<(), VmError> {
     let Some(to) = &task.to else {
         return send(node, task, reporter).await;
     };
     let disk = node.volumes.disk(&copies::volume(to))?;
-    // A complete copy may have been reported, and be the only one by now.
+    // If the marker names this task, the copy is complete and may already have been reported. The source may
+    // have been discarded since, so the copy must not be started again.
     if std::fs::read(disk.path.with_file_name(INCOMING)).is_ok_and(|task| task == reporter.id().as_bytes()) {
         return Ok(());
     }
@@ -41,6 +45,7 @@ pub(super) async fn run(node: &Node, task: &MoveVolume, reporter: &Reporter) -> 
     Ok(())
 }
 
+/// Writes the new copy, from a local source if the task has one, and otherwise from the peer.
 async fn fill(node: &Node, task: &MoveVolume, to: &VolumeCopy, reporter: &Reporter) -> Result<(), VmError> {
     let target = node.volumes.disk(&copies::volume(to))?;
     if let Some(from) = task.from.as_ref().map(copies::volume) {
@@ -81,7 +86,8 @@ async fn send(node: &Node, task: &MoveVolume, reporter: &Reporter) -> Result<(),
         .send(&disk, &mut stream, &|sent, left| reporter.progress(sent, left))
         .await
     {
-        // The receiver reports the outcome. Closing first could discard what it has not read.
+        // The receiver reports the outcome. Wait for it to close the connection, because closing first could
+        // discard data that it has not read yet.
         Ok(_) | Err(MigrationError::Disconnected) => {
             let _closed = stream.read_u8().await;
             Ok(())

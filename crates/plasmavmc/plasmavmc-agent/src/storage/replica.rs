@@ -1,4 +1,5 @@
-//! The files of a replica. Each disk is a layered disk on the file system where a failover needs it.
+//! On-disk layout of a VM's replica. Each disk is stored as a layered disk on the file system where a
+//! failover needs it.
 //!
 //! ```text
 //!   vms/.replicas/ID/              the root disk and `replica.json`, which has the firmware state; becomes the VM's directory
@@ -7,8 +8,9 @@
 //!   a run writes `next.qcow2` for each disk ─> replica.json, "staged" ─> each becomes the top layer ─> replica.json ─> merges
 //! ```
 //!
-//! The first write of the record commits the run for all disks. Before it the old replica is untouched, and after it only links
-//! and renames are needed, which are repeated after a crash.
+//! The first write of `replica.json` commits the run for all disks at once. A crash before that write leaves
+//! the previous replica untouched. After it, only links and renames remain, and `settle` repeats them after a
+//! crash.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -35,15 +37,16 @@ const REPLICAS: &str = ".replicas";
 const RECORD: &str = "replica.json";
 pub(super) const NEXT: &str = "next.qcow2";
 
-/// The last complete run.
+/// Contents of `replica.json`: the last committed replication run.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Record {
     pub(super) run: Run,
     pub(super) sent_bytes: u64,
     pub(super) duration_ms: u64,
-    /// In hexadecimal, by name.
+    /// The contents of the VM's state files, hex-encoded, by file name.
     pub(super) state_files: BTreeMap<String, String>,
-    /// Until each `next.qcow2` is in place: the name by which it knows the present top layer.
+    /// The backing file name by which each `next.qcow2` refers to the current top layer. It is set from the
+    /// commit until every `next.qcow2` has been moved into place.
     pub(super) staged: Option<LayerName>,
 }
 
@@ -66,7 +69,7 @@ impl Record {
     }
 }
 
-/// Its user holds the storage lock of its id.
+/// Access to the files of one VM's replica. The caller must hold the storage lock for the replica's id.
 pub(crate) struct Replica<'a> {
     node: &'a Node,
     id: MachineId,
@@ -124,7 +127,7 @@ impl<'a> Replica<'a> {
         })
     }
 
-    /// Its directory in each pool.
+    /// Returns the replica's directory in each local pool, whether or not it exists.
     fn in_pools(&self) -> Vec<PathBuf> {
         let volumes = &self.node.volumes;
         volumes
@@ -161,9 +164,11 @@ impl<'a> Replica<'a> {
         }
     }
 
-    /// Finishes a run that was committed, and removes the remains of any other.
+    /// Finishes applying the last committed run, and removes files left by uncommitted runs. Returns the
+    /// committed run's record, if there is one. It is safe to repeat after a crash.
     pub(super) async fn settle(&self) -> Result<Option<Record>, VolumeError> {
-        let (mut record, mut kept) = (self.read()?, Vec::new());
+        let mut record = self.read()?;
+        let mut kept = Vec::new();
         if let Some(record) = &mut record {
             for disk in &record.run.disks {
                 let files = self.disk(&disk.name, &disk.pool)?;
@@ -171,7 +176,8 @@ impl<'a> Replica<'a> {
                 if let Some(layer) = record.staged.as_ref().filter(|_| next.exists()) {
                     let below = files.dir().join(layer.as_str());
                     if disk.mode == Mode::Full {
-                        // They may be damaged, which would fail every merge.
+                        // A full copy does not need the old layers. Remove them, because a damaged layer
+                        // would make every later merge fail.
                         trash::remove_moved_root(files.dir()).await?;
                     } else if files.active.exists() && !below.exists() {
                         durable::hard_link(&files.active, &below).map_err(VolumeError::io("link", &below))?;
@@ -199,7 +205,7 @@ impl<'a> Replica<'a> {
         Ok(record)
     }
 
-    /// Whether none of its files is missing.
+    /// Returns whether all layer files of the recorded disks exist.
     pub(super) fn is_intact(&self, record: &Record) -> bool {
         record.run.disks.iter().all(|disk| {
             self.disk(&disk.name, &disk.pool)
@@ -208,6 +214,7 @@ impl<'a> Replica<'a> {
         })
     }
 
+    /// Merges the layers that the runs have added to each disk.
     pub(super) async fn merge(&self, record: &Record) -> Result<(), VolumeError> {
         for disk in &record.run.disks {
             let files = self.disk(&disk.name, &disk.pool)?;
@@ -218,9 +225,11 @@ impl<'a> Replica<'a> {
         Ok(())
     }
 
-    /// Moves the disks into the VM's places. The record goes last, so an interrupted promotion is continued.
+    /// Turns the replica into the VM's disks by moving its directories to the VM's and the volumes' paths.
+    /// The record is removed last, so an interrupted promotion can be resumed.
     pub(crate) async fn promote(&self, volumes: &[VolumeCopy], vm_directory: &Path) -> Result<(), VmError> {
-        let (node, Some(record)) = (self.node, self.settle().await?) else {
+        let node = self.node;
+        let Some(record) = self.settle().await? else {
             return Ok(());
         };
         for volume in &Vec::from_iter(volumes.iter().map(copies::volume)) {
@@ -230,7 +239,8 @@ impl<'a> Replica<'a> {
             }
             let _lock = node.storage.lock(&volume.volume_id).await;
             copies::clear(node, volume).await?;
-            // Keeps away the orders to discard earlier copies.
+            // Record the current epoch, so that pending orders to discard older copies of the volume are
+            // rejected as stale.
             write_json(
                 &files.dir().join(NOTE),
                 &Owner {
@@ -254,6 +264,8 @@ impl<'a> Replica<'a> {
         Ok(remove(&vm_directory.join(RECORD))?)
     }
 
+    /// Deletes the replica. The record is removed first, so a partly deleted replica is never taken for a
+    /// complete one.
     pub(super) async fn delete(&self) -> Result<(), VmError> {
         remove(&self.home.join(RECORD))?;
         for directory in self.in_pools().iter().chain([&self.home]) {

@@ -1,14 +1,14 @@
-//! The stream of one replication run.
+//! Wire protocol of one replication run.
 //!
 //! ```text
 //!   source                                         target
 //!     Greeting ─────────────────────────────────>
-//!     <───────────────────────────────────  Has    its last complete run
+//!     <──────────────────────────────── LastRun    the last committed run
 //!     Run ──────────────────────────────────────>
-//!     <──────────────────────────────── Digest…    for each disk in turn; only if it is compared
+//!     <──────────────────────────────── Digest…    for each disk in `Compared` mode
 //!     Data, Zero, Skip… End ────────────────────>
 //!     StateFile… Commit ────────────────────────>
-//!     <────────────────────────────────── Commit   durable; or at any time: Failed
+//!     <────────────────────────────────── Commit   once durable; or Failed, at any time
 //! ```
 
 use std::io;
@@ -26,13 +26,16 @@ pub(crate) struct Greeting {
     pub(crate) task: String,
 }
 
-/// The VM's local disks at one point in time.
+/// Describes one replication run: a copy of the VM's local disks at one point in time.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Run {
-    /// The dirty bitmaps that began then, or the fingerprint of a stopped VM's files.
+    /// Identifies that point in time: the name of the dirty bitmaps that were started then, or a fingerprint
+    /// of a stopped VM's disk files.
     pub(crate) checkpoint: String,
     pub(crate) taken_at_ms: i64,
     pub(crate) generation: u64,
+    /// The plan's request counter when the run started. The control plane raises it to request an immediate
+    /// run.
     pub(crate) request: u64,
     pub(crate) disks: Vec<RunDisk>,
 }
@@ -46,14 +49,15 @@ pub(crate) struct RunDisk {
     pub(crate) mode: Mode,
 }
 
-/// What is sent of a disk.
+/// Which parts of a disk a run sends.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Mode {
     Full,
-    /// What its dirty bitmap marks.
+    /// The extents that the disk's dirty bitmap marks as changed.
     Dirty,
-    /// The chunks whose digests differ, because the bitmap ended with the guest's process.
+    /// The chunks whose digests differ from the replica's. Used when the dirty bitmap was lost because the
+    /// guest's process exited.
     Compared,
     Unchanged,
 }
@@ -69,15 +73,16 @@ impl Run {
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Message {
+    /// The target's last committed run, if any.
     Has(Option<Run>),
     Run(Run),
-    /// Of a chunk that is not zero.
+    /// The digest of one non-zero chunk of the replica.
     Digest {
         offset: u64,
         length: u64,
         sha256: String,
     },
-    /// Its bytes follow.
+    /// Header of a data extent. `length` bytes follow the message.
     Data {
         offset: u64,
         length: usize,
@@ -86,10 +91,10 @@ pub(crate) enum Message {
         offset: u64,
         length: u64,
     },
-    /// Only shows progress.
+    /// Carries no data. It shows progress, so that the peer does not time out.
     Skip,
     End,
-    /// Its bytes follow.
+    /// Header of a state file. `length` bytes follow the message.
     StateFile {
         name: String,
         length: usize,

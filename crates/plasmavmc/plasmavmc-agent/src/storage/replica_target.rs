@@ -1,4 +1,4 @@
-//! Receives the runs of one replica.
+//! Target side of replication: receives the runs of one VM and commits them to its replica.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -24,11 +24,12 @@ use crate::node::Node;
 use crate::trash::blocking;
 use crate::volumes::VolumeError;
 
-/// Data is synced after this many bytes, so that the last sync is short.
+/// A layer is synced each time this many bytes have been written, so that the final sync is short.
 const SYNC_BYTES: u64 = 256 << 20;
-/// Most disks, and most state files, of a run.
+/// Maximum number of disks in a run, and also of state files.
 const MAX_FILES: usize = 16;
 
+/// Accepts runs from the node `source`, one at a time, and reports the replica's state before each.
 pub(super) async fn serve(node: &Node, source: &str, reporter: &Reporter) -> Result<(), VmError> {
     let replica = Replica::new(node, reporter.id())?;
     let mut listener = Listener::open(node, source, reporter.id()).await?;
@@ -40,7 +41,7 @@ pub(super) async fn serve(node: &Node, source: &str, reporter: &Reporter) -> Res
             ..Default::default()
         });
         if let Some(last) = &last {
-            // The next run tries again, and reports the error.
+            // The error can be ignored here: the next run repeats the merge and reports it.
             let _ = replica.merge(last).await;
         }
         let (mut stream, _) = listener.accept::<Greeting>().await?;
@@ -48,13 +49,15 @@ pub(super) async fn serve(node: &Node, source: &str, reporter: &Reporter) -> Res
         let reply = Box::pin(receive(node, &replica, last, &mut stream))
             .await
             .map_or_else(|error| Message::Failed(chain(&error)), |()| Message::Commit);
-        // The source reports the outcome. Closing with unread data would discard the reply.
+        // The source reports the outcome. After a failure, drain the stream, because closing it with unread
+        // data would discard the reply.
         if reply.send(&mut stream, &[]).await.is_ok() && matches!(reply, Message::Failed(_)) {
             let _ = timeout(HELLO_LIMIT, tokio::io::copy(&mut stream, &mut tokio::io::sink())).await;
         }
     }
 }
 
+/// Receives one run. The new layers are staged and synced first; writing the record then commits them all.
 async fn receive(
     node: &Node,
     replica: &Replica<'_>,
@@ -77,6 +80,7 @@ async fn receive(
     let mut sent_bytes = 0;
     let mut state_files = BTreeMap::new();
     for disk in &run.disks {
+        // Anything but a full copy needs the same disk from the last run as its base.
         if disk.mode != Mode::Full
             && last
                 .as_ref()
@@ -116,6 +120,8 @@ async fn receive(
     Ok(())
 }
 
+/// In `Compared` mode, sends the digests of the replica's chunks so that the source can skip the identical
+/// ones.
 async fn send_digests(files: &LayeredDisk, disk: &RunDisk, to: Writer<'_>) -> Result<(), VmError> {
     if disk.mode != Mode::Compared {
         return Ok(());
@@ -135,7 +141,7 @@ async fn send_digests(files: &LayeredDisk, disk: &RunDisk, to: Writer<'_>) -> Re
     Ok(Message::End.send(to, &[]).await?)
 }
 
-/// Writes a disk's next layer durably, and returns the bytes of data in it.
+/// Writes a disk's next layer durably, and returns the number of data bytes in it.
 async fn stage(
     files: &LayeredDisk,
     disk: &RunDisk,
@@ -279,7 +285,7 @@ mod tests {
         }
     }
 
-    /// Whether the replica accepts a run of these disks, whose source then sends `messages`.
+    /// Sends a run of `disks` followed by `messages`, and returns whether the replica accepts it.
     async fn accepts(node: &Node, disks: Vec<RunDisk>, messages: &[Message]) -> bool {
         let run = Run {
             checkpoint: String::new(),

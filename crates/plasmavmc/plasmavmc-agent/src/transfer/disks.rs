@@ -1,4 +1,4 @@
-//! The files behind the items of a transfer, while no guest has them open.
+//! Reads and replaces the disks of a transfer while no guest has them open.
 
 use std::path::{Path, PathBuf};
 
@@ -17,12 +17,12 @@ use crate::node::Node;
 use crate::trash::{self, Disposal, GuestDisk};
 use crate::volumes::{DISK, Ready, VolumeError};
 
-/// A VM's boot volume and its other volumes.
+/// Returns the VM's boot volume, if any, followed by its other volumes.
 pub(crate) fn volumes_of(spec: &VmSpec) -> impl Iterator<Item = &Volume> {
     spec.boot_volume.iter().chain(&spec.volumes)
 }
 
-/// The volume behind a disk of a VM; `None` for a root disk in the VM's directory.
+/// Returns the volume that `item` refers to, or `None` for a root disk in the VM's directory.
 pub(crate) fn item_volume<'a>(
     spec: &'a VmSpec,
     item: &TransferItem,
@@ -38,11 +38,12 @@ pub(crate) fn item_volume<'a>(
     }
 }
 
-/// A disk that nobody else can open while this exists.
+/// A disk to which the transfer has exclusive access for as long as this value exists.
 #[derive(Debug)]
 pub(super) enum Disk {
-    /// The root disk in this VM directory. The VM's lease protects it.
+    /// The root disk in the given VM directory, protected by the lease on the VM's disks.
     Root(PathBuf),
+    /// A volume, protected by its claim.
     Volume(Box<Ready>, Box<Volume>),
 }
 
@@ -63,7 +64,8 @@ impl Disk {
         }
     }
 
-    /// As [`Self::of_volume`], but a missing volume is no error, and stays missing until the import is committed.
+    /// Like [`Self::of_volume`], but accepts a volume whose data is lost. The volume is not recreated until
+    /// the import is committed.
     pub(super) async fn volume_to_replace(node: &Node, volume: &Volume) -> Result<Self, TransferError> {
         match Self::of_volume(node, volume).await {
             Err(TransferError::Vm(VmError::Volume(error))) if error.is_lost() => {
@@ -110,7 +112,8 @@ impl Disk {
         }
     }
 
-    /// `root` names the image that may lie below the disk; a name in a file's header is never followed.
+    /// Opens the disk for reading. The backing image, if any, is taken from `root`; a backing file name in a
+    /// qcow2 header is never followed.
     pub(super) async fn read(
         &self,
         node: &Node,
@@ -121,7 +124,8 @@ impl Disk {
             Some(rbd) => rbd.blockdev("disk", None)?,
             None => layers::blockdev("disk", &self.path(), image)?,
         };
-        // A root disk that was enlarged while its VM was stopped has not grown yet. The size of an image need not be whole sectors.
+        // A root disk that was enlarged while its VM was stopped still has its old size, so grow it now. The
+        // size is rounded up because an image need not be a whole number of sectors.
         if let Some(size_bytes) = root.map(|root| root.size_bytes.next_multiple_of(512))
             && layers::Chain::read(&self.path())?.size_bytes < size_bytes
         {
@@ -130,7 +134,8 @@ impl Disk {
         Ok(DiskReader::open(graph, &super::staging::imports(node)?).await?)
     }
 
-    /// Replaces the contents by a self-contained qcow2 file beside [`Self::path`], which is gone afterwards.
+    /// Replaces the disk's contents with `staged`, a self-contained qcow2 file in the same directory as
+    /// [`Self::path`]. The staged file no longer exists afterwards.
     pub(super) async fn replace(&self, node: &Node, staged: &Path) -> Result<(), TransferError> {
         let Some(rbd) = self.rbd() else {
             let volume = None;
@@ -139,7 +144,8 @@ impl Disk {
             return Ok(layers::LayeredDisk { volume, active }.repair_aliases()?);
         };
         if let (Self::Volume(_, volume), Some(ceph)) = (self, &node.volumes.ceph) {
-            // The lock is local to this node, and another may have been given the volume since it was claimed.
+            // Claim the image again: the lock is local to this node, and the volume may have been assigned to
+            // another node since it was claimed.
             ceph.claim(volume)
                 .await
                 .map_err(|error| VmError::Volume(error.into()))?;
@@ -159,7 +165,8 @@ impl Disk {
     }
 }
 
-/// Keeps what an import is about to replace as one trash item. `vm` is the VM's directory, if its system is replaced.
+/// Saves the disks that an import is about to replace as a single trash item. `vm` is the VM's directory if
+/// the import replaces the VM's root disk or boot volume.
 pub(super) async fn retire_replaced(
     node: &Node,
     vm: Option<&Path>,
@@ -174,7 +181,8 @@ pub(super) async fn retire_replaced(
             }
         }
     }
-    // The directory stands for the VM, also if that boots from a volume and so has no data there.
+    // The directory's entry represents the VM in the trash, so it is included even if the VM boots from a
+    // volume and has no data there.
     let boots_from_volume = disks.iter().all(|disk| disk.volume_id().is_some());
     if let Some(vm) = vm.map(GuestDisk::Directory)
         && ((!replaced.is_empty() && boots_from_volume) || !trash::is_blank(vm).await?)

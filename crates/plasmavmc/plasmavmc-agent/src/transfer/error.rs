@@ -1,4 +1,4 @@
-//! Why a disk transfer failed. Users see the text.
+//! Errors of disk transfers. Their messages are shown to users.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -15,16 +15,17 @@ use crate::node::Node;
 
 type StateFiles = Vec<(&'static str, Vec<u8>)>;
 
-/// Everything that is sent, as of one point in time.
+/// The disks and state files to send, captured at one point in time.
 #[derive(Default)]
 struct Contents {
-    /// The disks, without their sizes.
+    /// The disks. `send` fills in their sizes.
     items: Vec<TransferItem>,
     readers: Vec<DiskReader>,
     state: StateFiles,
     running: bool,
+    /// Whether the guest's file systems were frozen when the export started.
     frozen: bool,
-    /// Declared after the readers, which must be closed first.
+    /// Declared after `readers`, so that the readers are closed before the claims are released.
     claimed: Vec<Disk>,
 }
 
@@ -78,7 +79,8 @@ async fn export_vm(
             let disk = Disk::of_vm(node, item_volume(&loan.spec, item)?, loan.root.dir()).await?;
             let mut root = None;
             if disk.volume_id().is_none() {
-                // The VM may never have run, or its image may have left the cache.
+                // Create the root disk if the VM has never run, and fetch its image if it was evicted from
+                // the cache.
                 let (spec, _) = Box::pin(root_disk(node, &loan.spec)).await?;
                 loan.root.create_root(&spec).await?;
                 root = Some(spec);
@@ -101,7 +103,8 @@ async fn export_vm(
     contents.frozen = freeze.thaw().await == Consistency::FileSystem;
     tokio::select! {
         sent = contents.send(node, out) => sent?,
-        // The guest's writes would fail once their old data cannot be saved.
+        // The export saves old data before the guest overwrites it. Without free space for that, the guest's
+        // writes would fail.
         error = out_of_space(node, vec![loan.root.dir().to_owned()]) => return Err(error),
     }
     lease.complete().await

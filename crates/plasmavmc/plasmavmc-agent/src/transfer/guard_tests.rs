@@ -1,4 +1,4 @@
-//! An import replaces a disk only when it is committed, and keeps what it replaces.
+//! Tests that an import replaces a disk only once it is committed, and moves the old contents to the trash.
 
 use std::fs;
 
@@ -22,7 +22,7 @@ async fn an_interrupted_import_is_applied_only_if_it_was_committed() {
         let disks = [Disk::Root(vm_directory.clone())];
         fs::create_dir(&vm_directory).unwrap();
         fs::write(disks[0].path(), "old").unwrap();
-        // The agent dies, so nothing cleans up.
+        // Simulate a crash of the agent: skip the cleanup in `Drop`.
         std::mem::forget(Staging::create(&node, "vm-1", Some((&vm_directory, true)), &disks).unwrap());
         fs::write(staged_path(&node, &disks[0]), "new").unwrap();
         let path = dir.path().join("imports/vm-1/import.json");
@@ -101,7 +101,7 @@ async fn disks_are_lent_for_an_import_only_in_the_current_epoch_and_while_the_gu
         .unwrap();
     world.observed(VmState::Stopped).await;
     assert_eq!(refusal(4).await, super::TransferError::Cancelled.to_string());
-    // Nothing but the imitated hypervisor's lack of disks is in the way now.
+    // Both checks pass now. The request fails only because the mock hypervisor has no disks.
     assert!(refusal(5).await.contains("cannot be transferred"));
     world.stop_agent().await;
 }

@@ -16,7 +16,7 @@ use super::staging::{Staging, staged_path};
 use super::{Frame, Lease, Loan, Sender, TransferError, out_of_space, receive};
 use crate::node::Node;
 
-/// Where the extents of one item go.
+/// The destination of one item's extents: a staged qcow2 file, or an in-memory state file.
 enum Target {
     Disk(PathBuf, Qcow2Writer),
     State(String, Vec<u8>),
@@ -40,7 +40,8 @@ pub(super) async fn serve(
         for item in &loan.disks {
             disks.push(Disk::to_replace(node, item_volume(&loan.spec, item)?, loan.root.dir()).await?);
         }
-        // Firmware state belongs to the system on the root disk, so none of the old one may remain.
+        // Firmware state belongs to the operating system on the root disk, so replacing the root disk also
+        // clears the old state.
         let has_root = loan
             .disks
             .iter()
@@ -51,6 +52,7 @@ pub(super) async fn serve(
     lease.run(Box::pin(work)).await
 }
 
+/// Writes the received items to staged files. The disks are not changed until the server sends `Commit`.
 async fn import(
     node: &Node,
     staging: Staging,
@@ -99,7 +101,7 @@ async fn import(
     staging.commit(node, disks).await
 }
 
-/// Writes extents until the commit.
+/// Writes the received extents to their targets until the server sends `Commit`.
 async fn receive_extents(
     node: &Node,
     mut targets: Vec<Target>,
@@ -126,6 +128,7 @@ async fn receive_extents(
     }
 }
 
+/// Runs `work` on the blocking thread pool and propagates its panics.
 pub(super) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     match tokio::task::spawn_blocking(work).await {
         Ok(value) => value,

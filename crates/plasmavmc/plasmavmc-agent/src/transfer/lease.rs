@@ -1,4 +1,4 @@
-//! The loan of a VM's disks from its task to a transfer.
+//! Leases on a VM's disks, which the VM's task grants to a transfer.
 
 use std::time::Duration;
 
@@ -14,32 +14,33 @@ use super::TransferError;
 use crate::command::Command;
 use crate::node::Node;
 
-/// How long a transfer waits for a VM that is busy or has not got its latest assignment yet.
+/// How long a transfer waits for a VM that is busy or has not yet received its latest assignment.
 const BUSY_LIMIT: Duration = Duration::from_secs(15);
 const BUSY_POLL: Duration = Duration::from_millis(100);
 
 type Reply<T> = oneshot::Sender<Result<T, TransferError>>;
 
-/// What a transfer asks of a VM's task.
+/// A request from a transfer to a VM's task.
 #[derive(Debug)]
 pub(crate) enum LeaseCommand {
-    /// Lend the disks. For a running guest, also prepare the export.
+    /// Grants a lease on the disks. For a running guest, also prepares the export.
     Acquire {
         request: Box<TransferRequest>,
         importing: bool,
         done: Reply<Loan>,
     },
-    /// Fix the point in time of a running guest's export.
+    /// Starts a running guest's export, which fixes its point in time.
     Start {
         checkpoint: Option<Checkpoint>,
         done: Reply<Vec<DiskReader>>,
     },
-    /// A running guest's export has been read completely.
+    /// Reports that a running guest's export has been read completely.
     Complete { done: Reply<()> },
 }
 
 impl LeaseCommand {
-    /// Responds for a task that is moving the VM or a disk. A new transfer then waits; a dropped request would cancel it.
+    /// Replies `Busy` to `Acquire` while the VM's task is moving the VM or a disk. The transfer then retries,
+    /// whereas dropping the request would cancel it.
     pub(crate) fn defer(self) {
         if let Self::Acquire { done, .. } = self {
             drop(done.send(Err(TransferError::Busy(
@@ -49,21 +50,23 @@ impl LeaseCommand {
     }
 }
 
-/// What the VM's task hands out. It takes the disks back by cancelling and then waiting until this is dropped.
+/// The VM task's reply to `Acquire`. To revoke the lease, the task cancels `cancelled` and waits until this
+/// value is dropped.
 #[derive(Debug)]
 pub(crate) struct Loan {
     pub(crate) spec: VmSpec,
-    /// The disks that the transfer is about.
+    /// The disks that the lease covers.
     pub(crate) disks: Vec<TransferItem>,
-    /// The root disk in the VM's directory, whether the VM has one or not.
+    /// The location of the root disk in the VM's directory. It is set even if the VM boots from a volume.
     pub(crate) root: LayeredDisk,
     pub(crate) running: bool,
     pub(crate) cancelled: CancellationToken,
-    /// Closes its sender when dropped.
+    /// Never read. Dropping it closes the channel, which tells the VM's task that the lease has been
+    /// released.
     pub(crate) _held: mpsc::Receiver<()>,
 }
 
-/// A [`Loan`] and the way back to the VM's task. Close the disks before dropping it.
+/// A [`Loan`] together with the command channel of the VM's task. Close the disks before dropping it.
 #[derive(Debug)]
 pub(crate) struct Lease {
     pub(super) id: MachineId,
@@ -133,7 +136,7 @@ impl Lease {
         ask(&self.commands, |done| LeaseCommand::Complete { done }).await
     }
 
-    /// Runs `work` until it ends or the VM needs its disks back.
+    /// Runs `work` until it finishes or the lease is revoked.
     pub(super) async fn run(
         &self,
         work: impl Future<Output = Result<(), TransferError>>,

@@ -1,7 +1,8 @@
 //! Exports and imports disks for the control plane (`proto/hearth/agent/v1/transfer.proto`).
 //!
-//! Each transfer has a task and a connection of its own. It borrows a VM's disks from the VM's task as a [`Lease`], and
-//! gives them back when the VM needs them. A detached volume is claimed like any other.
+//! Each transfer has its own task and connection. It acquires a [`Lease`] on a VM's disks from the VM's task,
+//! which revokes the lease when the VM needs the disks. A detached volume is protected by an ordinary volume
+//! claim instead.
 
 mod disks;
 mod error;
@@ -37,13 +38,14 @@ pub(crate) use to_file::export_to_file;
 use crate::hub_client::HUB_LIMIT;
 use crate::node::Node;
 
-/// Frames waiting to be sent; each has up to 4 MiB.
+/// Maximum number of frames waiting to be sent. Each holds up to 4 MiB.
 const QUEUE: usize = 2;
 const MAX_FRAME_BYTES: usize = 8 << 20;
-/// How long the server may neither read nor send.
+/// A transfer fails if the server neither reads nor sends for this long.
 const SILENCE_LIMIT: Duration = Duration::from_secs(600);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(20);
-/// A transfer is cancelled before it fills a file system that guests write to.
+/// A transfer is cancelled when free space falls below this, so that it cannot fill a file system that guests
+/// write to.
 const MIN_FREE_BYTES: u64 = plasmavmc_hypervisor::space::RESERVE_BYTES;
 const SPACE_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -62,7 +64,7 @@ impl Sender {
     async fn heartbeat(&self) -> std::convert::Infallible {
         loop {
             sleep(HEARTBEAT_INTERVAL).await;
-            // A full queue says the same.
+            // If the queue is full, the queued frames serve as the heartbeat.
             let _ = self.0.try_send(TransferFrame::default());
         }
     }
@@ -102,7 +104,7 @@ pub(crate) async fn serve(node: &Node, channel: Channel, id: String) -> Result<(
     let (out, queue) = mpsc::channel(QUEUE);
     let out = Sender(out);
     let mut client = DiskTransferClient::new(channel.clone()).max_decoding_message_size(MAX_FRAME_BYTES);
-    // The queue is empty and its receiver is held here.
+    // This cannot fail or block: the queue is empty and its receiver is still alive.
     let _ = out.send(Frame::Attach(id)).await;
     let attached = timeout(HUB_LIMIT, client.attach(ReceiverStream::new(queue))).await;
     let response = attached.map_err(|_| tonic::Status::deadline_exceeded("no response"))??;
@@ -133,13 +135,15 @@ pub(crate) async fn serve(node: &Node, channel: Channel, id: String) -> Result<(
     );
     if out.send(last).await.is_ok() {
         drop(out);
-        // Closing the connection first would discard what is still on its way.
-        let _late = timeout(SILENCE_LIMIT, closed(&mut inbound)).await;
+        // Wait for the server to close the connection. Closing it first would discard frames that are still
+        // in flight.
+        let _ = timeout(SILENCE_LIMIT, closed(&mut inbound)).await;
     }
     Ok(())
 }
 
-/// Reports the replaced disks before the import ends, while the control plane still has the VM's settings that go with them.
+/// Reports the trash entries of the replaced disks. This must happen before the import ends, while the
+/// control plane still has the VM settings that belong to the old disks.
 async fn report_replaced(node: &Node, channel: Channel, request: &TransferRequest) {
     let spec = request
         .vm_id

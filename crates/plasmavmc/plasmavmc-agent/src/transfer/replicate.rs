@@ -1,4 +1,5 @@
-//! Replicates a VM's local disks on its schedule: an export like a backup's, sent to the replica's node.
+//! Source side of replication: exports a VM's local disks on a schedule, as a backup does, and sends them to
+//! the replica's node.
 
 use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
@@ -22,18 +23,20 @@ use crate::storage::Reporter;
 use crate::storage::replica_stream::{Greeting, Message, Mode, Run, RunDisk, digest, unexpected};
 use crate::volumes::VolumeError;
 
-/// One cluster of the replica's files.
+/// Granularity of the dirty bitmaps; equal to the cluster size of the replica's qcow2 files.
 const GRANULARITY_BYTES: u32 = 64 << 10;
 const FIRST_BACK_OFF: Duration = Duration::from_secs(1);
 const MAX_BACK_OFF: Duration = Duration::from_secs(300);
-/// A failure is reported once it has happened so often in a row: the other node may only be restarting.
+/// Number of consecutive failures after which the error is reported. Earlier ones are only logged, because
+/// the other node may just be restarting.
 const QUIET_FAILURES: u32 = 3;
-/// Once interruptions have cost this much, the next run makes snapshots and backups wait instead.
+/// Runs normally yield to snapshots and backups. Once cancelled runs have taken this long in total, the next
+/// run no longer yields, so that replication cannot starve.
 const MAX_WASTED: Duration = Duration::from_secs(600);
-/// First copies that an agent sends at once. Incremental runs do not wait for them.
+/// Limits how many initial full copies an agent sends at once. Incremental runs need no permit.
 static FIRST_COPIES: Semaphore = Semaphore::const_new(2);
 
-/// What is replicated, and where to. When it changes, a run starts at once.
+/// The disks to replicate and their destination. Any change to the job starts a run immediately.
 #[derive(PartialEq)]
 struct Job {
     plan: ReplicationPlan,
@@ -67,7 +70,7 @@ impl From<MigrationError> for TransferError {
     }
 }
 
-/// Runs until the VM leaves this node.
+/// Replicates the VM according to its current assignment, until the VM leaves this node.
 pub(crate) async fn replicate(node: &Node, mut desired: watch::Receiver<Assignment>) {
     let mut reporter = None::<Reporter>;
     let mut failures = 0;
@@ -122,6 +125,7 @@ pub(crate) async fn replicate(node: &Node, mut desired: watch::Receiver<Assignme
     }
 }
 
+/// Performs one replication run. If `background` is set, its lease yields to other work on the VM.
 async fn run(node: &Node, wanted: &Assignment, job: &Job, background: bool) -> Result<(), TransferError> {
     let plan = &job.plan;
     let mut stream = copy::dial(
@@ -148,7 +152,7 @@ async fn run(node: &Node, wanted: &Assignment, job: &Job, background: bool) -> R
             Kind::VolumeId(name.clone())
         }
     });
-    // A request without items would be for all disks.
+    // An empty item list would select all disks, so add a placeholder item in case the VM has no local ones.
     let items = disks
         .chain([Kind::StateFile(String::new())])
         .map(|kind| TransferItem {
@@ -165,6 +169,7 @@ async fn run(node: &Node, wanted: &Assignment, job: &Job, background: bool) -> R
         ..Default::default()
     };
     let lease = Lease::acquire(node, &request, false).await?;
+    // The job was derived from `assignment`. Start over if the VM has received a newer one in the meantime.
     if node
         .vms
         .task(&lease.id)
@@ -180,6 +185,8 @@ async fn run(node: &Node, wanted: &Assignment, job: &Job, background: bool) -> R
     };
     let sent = lease.run(Box::pin(sender.send(wanted, &mut stream))).await;
     drop(lease);
+    // If the target broke off the run, it may have sent the reason. Prefer that to the generic disconnect
+    // error.
     if let Err(TransferError::Vm(VmError::Migration(MigrationError::Disconnected))) = sent
         && let Ok(Err(why)) = timeout(HELLO_LIMIT, Message::receive(&mut stream)).await
     {
@@ -192,6 +199,7 @@ async fn run(node: &Node, wanted: &Assignment, job: &Job, background: bool) -> R
     }
 }
 
+/// Sends the contents of one run while the lease is held.
 struct Sender<'a> {
     node: &'a Node,
     lease: &'a Lease,
@@ -199,18 +207,18 @@ struct Sender<'a> {
     last: Option<Run>,
 }
 
-/// The disks at one point in time.
+/// The VM's local disks, opened for reading at one point in time.
 #[derive(Default)]
 struct Export {
     checkpoint: String,
     /// Empty if nothing has changed.
     readers: Vec<DiskReader>,
-    /// Declared after the readers, which must be closed first.
+    /// Declared after `readers`, so that the readers are closed before the claims are released.
     claimed: Vec<Disk>,
 }
 
 impl Sender<'_> {
-    /// The replica's checkpoint, if it has all disks.
+    /// Returns the checkpoint of the replica's last run, if that run includes all of the job's disks.
     fn since(&self) -> Option<String> {
         let has_all = |last: &&Run| {
             self.job
@@ -239,6 +247,8 @@ impl Sender<'_> {
         })
     }
 
+    /// Exports a stopped VM. It has no dirty bitmaps, so a fingerprint of the files' metadata detects whether
+    /// anything has changed since the last run.
     async fn export_stopped(&self) -> Result<Export, TransferError> {
         let node = self.node;
         let loan = &self.lease.loan;
@@ -252,7 +262,8 @@ impl Sender<'_> {
                     .create_root(root.insert(Box::pin(crate::disks::root_disk(node, &loan.spec)).await?.0))
                     .await?;
             }
-            // Whatever changes a disk writes or replaces its active layer.
+            // Every change to a disk writes or replaces its active layer, so that file's metadata is
+            // sufficient.
             let file = disk
                 .path()
                 .metadata()
@@ -288,7 +299,8 @@ impl Sender<'_> {
             self.export_stopped().await?
         };
         let state = state_files::read(loan.root.dir())?;
-        // A run replaces all of the replica's state files, which may be the only copies.
+        // A run replaces all of the replica's state files, which may be the only remaining copies. Fail if an
+        // expected file is missing here.
         let mut absent: Vec<String> = wanted.disks.iter().flat_map(|plan| plan.files.clone()).collect();
         absent.retain(|file| state.iter().all(|(name, _)| name != file));
         crate::vm::check_state(loan.root.dir(), &loan.spec, &absent).map_err(VmError::from)?;
@@ -324,7 +336,8 @@ impl Sender<'_> {
         for (reader, disk) in std::mem::take(&mut export.readers).into_iter().zip(&disks) {
             tokio::select! {
                 sent = send_disk(reader, disk.mode, stream) => sent?,
-                // The guest's writes would fail once their old data cannot be saved.
+                // The export saves old data before the guest overwrites it. Without free space for that, the
+                // guest's writes would fail.
                 error = out_of_space(self.node, vec![loan.root.dir().to_owned()]), if is_live => return Err(error),
             }
         }
@@ -344,7 +357,7 @@ impl Sender<'_> {
     }
 }
 
-/// The offset, length and digest of the replica's next chunk that is not zero.
+/// Receives the offset, length and digest of the replica's next non-zero chunk, or `None` after the last one.
 async fn next_digest(stream: &mut PeerStream) -> Result<Option<(u64, u64, String)>, MigrationError> {
     loop {
         match Message::receive(stream).await?.0 {
@@ -360,6 +373,8 @@ async fn next_digest(stream: &mut PeerStream) -> Result<Option<(u64, u64, String
     }
 }
 
+/// Sends one disk. In `Compared` mode, the replica's digests arrive in offset order alongside: matching
+/// chunks are skipped, and chunks that are now zero are cleared.
 async fn send_disk(mut reader: DiskReader, mode: Mode, stream: &mut PeerStream) -> Result<(), VmError> {
     let mut theirs = if mode == Mode::Compared {
         next_digest(stream).await?
@@ -398,7 +413,8 @@ async fn send_disk(mut reader: DiskReader, mode: Mode, stream: &mut PeerStream) 
             }
         }
     }
-    // A digest is left over if the nodes divide the disk differently.
+    // A digest is left over if the two nodes split the disk into different chunks. The comparison is then
+    // invalid.
     if theirs.is_some() {
         return Err(unexpected().into());
     }

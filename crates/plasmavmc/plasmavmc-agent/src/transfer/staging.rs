@@ -6,8 +6,9 @@
 //! DISK-DIRECTORY/import-NODE.part   a disk's new contents, on the file system of the disk
 //! ```
 //!
-//! The record exists before the files that it names. Writing it with `committed` is the point of no return: before it,
-//! recovery removes the files; after it, recovery puts the rest of them in place before the VM may do anything else.
+//! The record is written before the files that it names. Saving it with `committed` set is the commit point.
+//! After a crash before that point, recovery removes the staged files. After a crash past it, recovery moves
+//! the remaining files into place before the VM may do anything else.
 
 use std::fs;
 use std::io;
@@ -33,7 +34,7 @@ struct Record {
     committed: bool,
     /// `None` for a detached volume.
     vm_directory: Option<PathBuf>,
-    /// The VM's state files are removed before the new ones are written.
+    /// Whether the VM's state files are removed before the new ones are written.
     clear_state: bool,
     disks: Vec<StagedDisk>,
 }
@@ -45,14 +46,16 @@ struct StagedDisk {
     path: PathBuf,
 }
 
-/// The files of an import. Dropping it removes them, unless it is committed and unfinished.
+/// The staged files of an import. Dropping this value removes them, unless the import is committed and not
+/// yet applied.
 #[derive(Debug)]
 pub(crate) struct Staging {
     directory: PathBuf,
     record: Record,
 }
 
-/// It has the node's name, so that a node that cleans up late cannot remove another's file on shared storage.
+/// Returns the path of a disk's staged contents. It includes the node's name, so that a node that cleans up
+/// late cannot remove another node's file on shared storage.
 pub(super) fn staged_path(node: &Node, disk: &Disk) -> PathBuf {
     disk.path()
         .with_file_name(format!("import-{}.part", node.config.node))
@@ -66,13 +69,14 @@ pub(super) fn remove(path: &Path) -> Result<(), TransferError> {
     durable::remove_file(path).map_err(TransferError::write(path))
 }
 
-/// The directory of all imports, created if needed.
+/// Returns the directory that holds all imports, creating it if needed.
 pub(super) fn imports(node: &Node) -> Result<PathBuf, TransferError> {
     let directory = node.data_dir.join("imports");
     create_private(&directory).map(|()| directory)
 }
 
-/// Removes what an earlier agent process left of imports into detached volumes. VMs recover their own.
+/// Removes the imports into detached volumes that an earlier agent process left behind. Imports into VMs are
+/// recovered by each VM's task.
 pub(crate) fn discard_volume_imports(node: &Node) {
     for entry in fs::read_dir(node.data_dir.join("imports"))
         .into_iter()
@@ -89,7 +93,8 @@ pub(crate) fn discard_volume_imports(node: &Node) {
 }
 
 impl Staging {
-    /// `vm` is the VM's directory, and whether its state files are replaced as a whole.
+    /// Starts an import and saves its uncommitted record. For a VM, `vm` holds its directory and whether all
+    /// of its state files are replaced.
     pub(super) fn create(
         node: &Node,
         id: &str,
@@ -116,7 +121,7 @@ impl Staging {
         Ok(staging)
     }
 
-    /// The interrupted import of a VM or volume.
+    /// Loads the interrupted import of a VM or volume, if there is one.
     pub(crate) fn find(node: &Node, id: &str) -> Result<Option<Self>, TransferError> {
         let directory = node.data_dir.join("imports").join(id);
         if !directory.is_dir() {
@@ -140,7 +145,8 @@ impl Staging {
         Ok(state_files::write(&self.directory, name, bytes)?)
     }
 
-    /// Puts the staged files in place. They are complete and synced.
+    /// Moves the old disks to the trash, commits the import, and moves the staged files into place. The
+    /// staged files must be complete and synced.
     pub(super) async fn commit(mut self, node: &Node, disks: &[Disk]) -> Result<(), TransferError> {
         for disk in &self.record.disks {
             durable::sync_parent(&disk.path).map_err(TransferError::write(&disk.path))?;
@@ -154,7 +160,8 @@ impl Staging {
         Box::pin(super::disks::retire_replaced(node, vm, disks))
             .await
             .map_err(crate::error::VmError::from)?;
-        // A single volume has nothing to be consistent with, and nobody who would finish the job.
+        // A detached volume needs no commit record: it is a single disk, and it has no VM task that would
+        // resume the import.
         if self.record.vm_directory.is_some() {
             self.record.committed = true;
             self.save()?;
@@ -171,7 +178,7 @@ impl Staging {
         let mut disks = Vec::new();
         for staged in &self.record.disks {
             let volume = volumes_of(spec).find(|volume| Some(&volume.volume_id) == staged.volume_id.as_ref());
-            // A volume that has been detached since is no longer this VM's to write.
+            // A volume that has since been detached no longer belongs to this VM and must not be written.
             if volume.is_some() || staged.volume_id.is_none() {
                 disks.push(Disk::to_replace(node, volume, &directory).await?);
             }
@@ -184,11 +191,14 @@ impl Staging {
         self.record.committed = false;
     }
 
-    /// Leaves the import to its VM.
+    /// Drops this value without removing the files, so that the VM's task can recover them. Only the
+    /// in-memory flag is set.
     fn keep(mut self) {
         self.record.committed = true;
     }
 
+    /// Moves the staged files into place. Disks whose staged file is gone are skipped, so this can be
+    /// repeated after a crash.
     async fn apply(mut self, node: &Node, disks: &[Disk]) -> Result<(), TransferError> {
         for disk in disks {
             let staged = staged_path(node, disk);
@@ -207,7 +217,8 @@ impl Staging {
                 state_files::write(directory, name, &bytes)?;
             }
         }
-        // Must not fail silently: repeating the import later would undo what the guest has stored since.
+        // Clean up here rather than in `Drop`, which only logs errors. If the record survived, a later
+        // recovery would repeat the import and undo the guest's writes.
         self.remove_disks()?;
         remove(&self.directory.join(RECORD))?;
         self.record.committed = false;

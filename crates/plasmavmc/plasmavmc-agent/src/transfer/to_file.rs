@@ -13,10 +13,11 @@ use super::import::blocking;
 use super::{Lease, TransferError, out_of_space, staging};
 use crate::node::Node;
 
-/// One cluster of the file.
+/// Granularity of the dirty bitmap; equal to the cluster size of the qcow2 file.
 const GRANULARITY_BYTES: u32 = 64 << 10;
 
-/// The file has no name. If the changes since the earlier backup are known, it holds only these, on top of that backup.
+/// Exports the disk into an unnamed temporary file. If the changes since the earlier backup are known, the
+/// file holds only those and has that backup as its backing file.
 pub(crate) async fn export_to_file(
     node: &Node,
     open: &OpenConsole,
@@ -47,7 +48,7 @@ pub(crate) async fn export_to_file(
     if !lease.loan.running {
         return Err(TransferError::Refused("the VM is not running".to_owned()));
     }
-    // File names are too long for checkpoints.
+    // Backup names can be too long for checkpoint names, so their hashes are used.
     let checkpoint = Checkpoint {
         series: "file".to_owned(),
         name: hex::encode(Sha256::digest(&backup.name)),

@@ -1,4 +1,4 @@
-//! Trash entries that are directories.
+//! File operations for trash entries that are stored as directories (all but RBD images).
 
 use std::fs;
 use std::io;
@@ -15,11 +15,12 @@ use uuid::Uuid;
 use crate::volumes::DISK;
 
 pub(super) const TRASH: &str = ".trash";
-/// In a disk's directory: an entry that is being put together.
+/// Temporary subdirectory of a disk's directory in which a trash entry is assembled.
 const PART: &str = "trash.part";
-/// The header, two reference count clusters and the L1 table: a qcow2 file of this length holds no data.
+/// Size of an empty qcow2 file: the header, two reference count clusters and the L1 table.
 const BLANK_BYTES: u64 = 4 * (64 << 10);
 
+/// Returns the path of the entry `name` in the trash directory that is a sibling of `directory`.
 pub(super) fn entry_beside(directory: &Path, name: &EntryName) -> PathBuf {
     directory.with_file_name(TRASH).join(name.to_string())
 }
@@ -38,7 +39,7 @@ fn file_name(path: &Path) -> String {
         .into_owned()
 }
 
-/// The entries of a trash directory.
+/// Lists the entries of a trash directory. Names that cannot be parsed are skipped.
 pub(super) fn list(trash: &Path) -> io::Result<Vec<(EntryName, PathBuf)>> {
     let named = |path: PathBuf| Some((EntryName::parse(&file_name(&path))?, path));
     Ok(children(trash)?.into_iter().filter_map(named).collect())
@@ -89,7 +90,8 @@ fn create_parent(path: &Path) -> io::Result<()> {
     durable::create_dir_all(path.parent().unwrap_or(path), durable::PRIVATE_DIR)
 }
 
-/// The path of a new entry for `directory`. An entry that exists is never replaced.
+/// Returns the path for a new trash entry of `directory`. If the name is taken, a new item id is used, so
+/// that an existing entry is never replaced.
 fn new_entry(directory: &Path, item: Uuid, reason: TrashReason) -> io::Result<PathBuf> {
     let mut name = EntryName {
         item,
@@ -106,7 +108,8 @@ fn new_entry(directory: &Path, item: Uuid, reason: TrashReason) -> io::Result<Pa
 
 pub(super) fn move_to_trash(directory: &Path, item: Uuid, reason: TrashReason) -> io::Result<()> {
     match new_entry(directory, item, reason).and_then(|entry| durable::rename(directory, &entry)) {
-        // It would be purged for space at once, and a deletion must be able to free a full disk.
+        // Deleting a disk must work on a full file system. The entry would be purged for space immediately
+        // anyway, so remove the disk instead.
         Err(error)
             if reason == TrashReason::Deleted
                 && matches!(
@@ -120,7 +123,8 @@ pub(super) fn move_to_trash(directory: &Path, item: Uuid, reason: TrashReason) -
     }
 }
 
-/// Makes an entry of hard links. The disk keeps its snapshots, and its active layer is about to be replaced by a rename.
+/// Creates a trash entry from hard links to the disk's layers. No data needs copying: frozen layers are
+/// immutable, and the caller replaces the active layer by a rename. The disk keeps its snapshots.
 pub(super) fn link_into_trash(directory: &Path, item: Uuid) -> io::Result<()> {
     let disk = layered(directory);
     let part = directory.join(PART);
@@ -146,16 +150,18 @@ fn copy_state(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Makes an entry usable under any id.
+/// Prepares an entry to be restored, possibly under another VM or volume id.
 pub(super) fn prepare_restore(entry: &Path, vm: Option<&MachineId>) -> io::Result<()> {
     let disk = layered(entry);
-    // After an interrupted overwrite, the original disk still has the same active layer.
+    // After an interrupted overwrite, the entry still shares its active layer with the original disk. Break
+    // the hard link.
     if disk.active.metadata().is_ok_and(|file| file.nlink() > 1) {
         let part = disk.active.with_extension("part");
         fs::copy(&disk.active, &part)?;
         volume_file::put(&part, &disk.active).map_err(io::Error::other)?;
     }
-    // The hypervisor's record of the last start has the old id, and the state files belong to the old VM's user.
+    // The hypervisor's record of the last start contains the old id, so remove it. The state files are owned
+    // by the old VM's user, so rewrite them.
     durable::remove_file(&entry.join("intent.json"))?;
     copy_state(entry, entry)?;
     let Some(vm) = vm else { return Ok(()) };
@@ -182,7 +188,8 @@ fn ignore_absence(outcome: io::Result<()>) -> io::Result<()> {
     })
 }
 
-/// The data goes first, so that a volume's owner record refuses a stale holder for as long as there is any.
+/// Removes a disk's directory. The data files are removed first, so that a volume's owner record keeps
+/// rejecting stale owners for as long as any data exists.
 pub(super) fn remove(directory: &Path) -> io::Result<()> {
     for file in disk_files(directory)? {
         durable::remove_file(&file)?;
@@ -207,7 +214,8 @@ pub(super) fn remove_layers(directory: &Path) -> io::Result<()> {
     durable::sync_dir(directory)
 }
 
-/// Destroys an entry's data and returns its tombstone. The rename comes first, so that a restore gets all of it or nothing.
+/// Destroys an entry's data and returns the path of its tombstone, an empty directory. The entry is renamed
+/// first, so that a concurrent restore gets either all of it or nothing.
 pub(super) fn purge(name: &EntryName, entry: &Path) -> io::Result<PathBuf> {
     let tombstone = entry.with_file_name(
         EntryName {

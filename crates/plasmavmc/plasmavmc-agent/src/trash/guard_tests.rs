@@ -1,4 +1,4 @@
-//! Each check that keeps the trash from destroying a disk.
+//! Tests of the checks that prevent the trash from losing a disk's data.
 
 use std::fs;
 
@@ -14,7 +14,7 @@ fn directory_with(parent: &Path, file: &str, contents: &str) -> PathBuf {
     directory
 }
 
-/// The contents of `file` in each entry, sorted.
+/// Returns the contents of `file` from every trash entry, sorted.
 fn in_trash(parent: &Path, file: &str) -> Vec<String> {
     let entries = files::list(&parent.join(files::TRASH)).unwrap();
     let mut contents: Vec<_> = entries
@@ -37,7 +37,7 @@ async fn every_kind_of_guest_data_goes_to_the_trash() {
     ] {
         let parent = tempfile::tempdir().unwrap();
         let item = Uuid::now_v7().to_string();
-        // The second entry has the name of the first.
+        // Both disks are retired under the same entry name; the second must not replace the first.
         for contents in ["first", "second"] {
             let directory = directory_with(parent.path(), file, contents);
             retire(GuestDisk::Directory(&directory), Disposal::of_deletion(&item))
@@ -111,19 +111,19 @@ async fn only_a_disk_that_nothing_has_written_is_blank_and_its_image_stays_in_us
         writer.finish().unwrap();
     };
     create(&vec![7; 64 << 10]);
-    assert!(!is_blank().await, "it has data");
+    assert!(!is_blank().await, "the disk has data");
     fs::write(&file, "damaged").unwrap();
-    assert!(!is_blank().await, "it is unreadable");
+    assert!(!is_blank().await, "the disk is unreadable");
     plasmavmc_hypervisor::kvm::volume_file::empty(&file, 1 << 20)
         .await
         .unwrap();
     assert!(is_blank().await);
     let layer = directory.join("layer-1.qcow2");
     fs::write(&layer, "of a snapshot").unwrap();
-    assert!(!is_blank().await, "it has another layer");
+    assert!(!is_blank().await, "the disk has another layer");
     fs::remove_file(&layer).unwrap();
     plasmavmc_hypervisor::kvm::state_files::write(&directory, "tpm2-00.permall", b"keys").unwrap();
-    assert!(!is_blank().await, "it has TPM state");
+    assert!(!is_blank().await, "the disk has TPM state");
 
     fs::remove_dir_all(&directory).unwrap();
     let image = dir.path().join("images/base");
@@ -138,7 +138,7 @@ async fn only_a_disk_that_nothing_has_written_is_blank_and_its_image_stays_in_us
         active: file.clone(),
     };
     layers.create_root(&spec).await.unwrap();
-    assert!(!is_blank().await, "it has an image");
+    assert!(!is_blank().await, "the disk has a base image");
     assert!(images_in_use(&node).is_empty());
     retire(
         GuestDisk::Directory(&directory),
@@ -149,7 +149,11 @@ async fn only_a_disk_that_nothing_has_written_is_blank_and_its_image_stays_in_us
     assert_eq!(Vec::from_iter(images_in_use(&node)), ["base"]);
 
     assert!(!make_room(&node, dir.path(), u64::MAX / 2).await);
-    assert_eq!(images_in_use(&node).len(), 1, "the trash is not purged in vain");
+    assert_eq!(
+        images_in_use(&node).len(),
+        1,
+        "a purge could not free enough space"
+    );
 }
 
 #[tokio::test]

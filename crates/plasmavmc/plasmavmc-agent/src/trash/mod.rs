@@ -1,12 +1,13 @@
-//! The only place where guest disks leave their VM or volume: [`retire`]. [`restore`] brings them back.
+//! The node's trash for guest disks. Every removal of a disk from its VM or volume goes through [`retire`];
+//! [`restore`] undoes it.
 //!
 //! ```text
 //!   PARENT/ID ──retire──> PARENT/.trash/ITEM.ID.REASON ──space is short──> ITEM.ID.purged (empty)
 //!       ^─────restore────────────┘        └──────the control plane orders it──────┴──> gone
 //! ```
 //!
-//! Each step is one rename on the disk's own file system, or in its Ceph pool. The control plane has the items' owners and
-//! settings, and decides when they expire.
+//! Each step is a single rename on the disk's own file system or in its Ceph pool. The control plane stores
+//! each item's owner and settings, and decides when it expires.
 
 mod files;
 #[cfg(test)]
@@ -32,7 +33,8 @@ use crate::ceph::Ceph;
 use crate::node::Node;
 use crate::volumes::VolumeError;
 
-/// A disk with its snapshots. No guest has it open, and a volume is claimed.
+/// A disk and its snapshots. No guest may have it open, and the caller must have claimed it if it is a
+/// volume.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum GuestDisk<'a> {
     /// The directory of a VM or volume.
@@ -40,19 +42,19 @@ pub(crate) enum GuestDisk<'a> {
     Rbd(&'a Ceph, &'a Volume),
 }
 
-/// What becomes of a retired disk.
+/// What happens to the data of a retired disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Disposal {
-    /// A user asked for that, or a migration has left another copy.
+    /// Delete the data, because a user requested it or a migration has created another copy.
     Destroy,
-    /// It moves into this trash item.
+    /// Move the disk into the given trash item.
     Trash(Uuid, TrashReason),
-    /// The caller is about to replace its contents. This trash item gets the present ones.
+    /// Save the disk's current contents in the given trash item, because the caller is about to replace them.
     Overwrite(Uuid),
 }
 
 impl Disposal {
-    /// For a user's deletion, from the protocol's `trash_item`.
+    /// Returns the disposal for a user's delete request. An empty `trash_item` means permanent deletion.
     pub(crate) fn of_deletion(trash_item: &str) -> Self {
         match trash_item {
             "" => Self::Destroy,
@@ -61,15 +63,18 @@ impl Disposal {
     }
 }
 
-/// The id that the control plane chose, or a new one, which it learns from the next report.
+/// Parses the item id that the control plane chose. If it is not valid, generates a new id, which the control
+/// plane learns from the next report.
 pub(crate) fn item_id(text: &str) -> Uuid {
     text.parse().unwrap_or_else(|_| Uuid::now_v7())
 }
 
-/// Signals that a trash directory may have a new entry. Process-wide, so that no caller of [`retire`] can forget it.
+/// Signals that a trash directory may have a new entry. It is global so that [`retire`] can signal it without
+/// help from its callers.
 static RETIRED: tokio::sync::Notify = tokio::sync::Notify::const_new();
 
-/// Retires a disk. Does nothing if it does not exist, so it can be repeated after a crash.
+/// Deletes a disk or saves it in the trash. Does nothing if the disk does not exist, so it can be repeated
+/// after a crash.
 pub(crate) async fn retire(disk: GuestDisk<'_>, disposal: Disposal) -> Result<(), VolumeError> {
     match disk {
         GuestDisk::Directory(directory) => {
@@ -122,7 +127,7 @@ pub(crate) async fn remove_moved_root(directory: &Path) -> Result<(), VolumeErro
         .map_err(VolumeError::io("retire", directory))
 }
 
-/// Whether an overwrite of the disk would lose nothing.
+/// Returns whether the disk is empty, so that overwriting it would lose no data.
 pub(crate) async fn is_blank(disk: GuestDisk<'_>) -> Result<bool, VolumeError> {
     match disk {
         GuestDisk::Directory(path) => files::is_blank(path).map_err(VolumeError::io("read", path)),
@@ -133,7 +138,8 @@ pub(crate) async fn is_blank(disk: GuestDisk<'_>) -> Result<bool, VolumeError> {
     }
 }
 
-/// The source's entry, while it is in the trash.
+/// Returns the entry that `source` names if it is still in the trash, which means that the restore has not
+/// happened yet.
 pub(crate) async fn pending(
     disk: GuestDisk<'_>,
     source: &TrashSource,
@@ -150,7 +156,8 @@ pub(crate) async fn pending(
     Ok(exists.then_some(name))
 }
 
-/// Moves a trash entry into the disk's place, and retires what is there. Its snapshots then belong to `vm`.
+/// Moves a trash entry to the disk's location, after moving the disk that is there to the trash. The restored
+/// snapshots are reassigned to `vm`.
 pub(crate) async fn restore(
     disk: GuestDisk<'_>,
     source: &TrashSource,
@@ -181,7 +188,7 @@ pub(crate) async fn restore(
     Ok(())
 }
 
-/// The trash directories of a storage class, whether they exist or not. Touches no file system.
+/// Returns the trash directories of a storage class, whether or not they exist. Does no I/O.
 fn directories(node: &Node, class: &str) -> Vec<PathBuf> {
     let mut parents = Vec::from_iter(node.volumes.directory_of(class));
     if class == "local"
@@ -197,8 +204,8 @@ fn directories(node: &Node, class: &str) -> Vec<PathBuf> {
     parents.iter().map(|parent| parent.join(files::TRASH)).collect()
 }
 
-/// The digests of the images that back the disks of VMs, in the trash or not. The control plane may have deleted those of the
-/// former, so the cache has the only copy.
+/// Returns the digests of the base images of all VM disks, including those in the trash. The control plane
+/// may have deleted the image of a trashed disk, in which case the node's cache has the only copy.
 pub(crate) fn images_in_use(node: &Node) -> BTreeSet<String> {
     let mut images = node.vms.images_in_use();
     for (_, entry) in directories(node, "local")
@@ -208,7 +215,7 @@ pub(crate) fn images_in_use(node: &Node) -> BTreeSet<String> {
     {
         images.extend(files::base_images(&entry));
     }
-    // Again, for a VM that was restored meanwhile.
+    // Query the VMs again, in case one was restored while the trash was being listed.
     images.extend(node.vms.images_in_use());
     images
 }

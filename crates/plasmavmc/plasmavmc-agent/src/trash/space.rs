@@ -11,13 +11,15 @@ use super::{blocking, directories, files};
 use crate::ceph::Ceph;
 use crate::node::Node;
 
-/// The trash leaves a twentieth of a file system free, within these bounds.
+/// The trash is purged to keep 5 % of a file system free, clamped to this minimum and maximum.
 const MIN_HEADROOM_BYTES: u64 = 384 << 20;
 const MAX_HEADROOM_BYTES: u64 = 16 << 30;
-/// Below Ceph's default `nearfull` ratio of 0.85.
+/// Pool utilisation at which the trash is purged. It is below Ceph's default `nearfull` ratio of 0.85.
 const MAX_POOL_FULLNESS: f64 = 0.8;
 
-/// Frees unused images, then trash, on the file system of `path` until `bytes` are available there. Returns whether they are, or may be.
+/// Evicts unused images and then purges trash entries until `bytes` are free on the file system of `path`.
+/// Returns `false` if that is not possible, and `true` if it succeeded or the free space could not be
+/// checked.
 pub(crate) async fn make_room(node: &Node, path: &Path, bytes: u64) -> bool {
     let lacking = bytes.saturating_sub(space(node.images.directory()).0);
     if lacking > 0
@@ -30,7 +32,7 @@ pub(crate) async fn make_room(node: &Node, path: &Path, bytes: u64) -> bool {
     let path = path.to_owned();
     let freed = blocking(move || {
         let lacking = bytes.saturating_sub(space(&path).0);
-        // Nothing is purged in vain.
+        // Purge nothing if purging everything would still not free enough space.
         if lacking > 0
             && purgeable(&trashes, &path)
                 .iter()
@@ -48,7 +50,8 @@ pub(crate) async fn make_room(node: &Node, path: &Path, bytes: u64) -> bool {
     })
 }
 
-/// The trash directories that may share a file system with `path`. An unrelated shared directory may hang, and is left out.
+/// Returns the trash directories that may be on the same file system as `path`. An unrelated shared directory
+/// is left out, because accessing it could hang.
 pub(super) fn trashes_for(node: &Node, path: &Path) -> Vec<PathBuf> {
     let is_shared = node
         .config
@@ -62,13 +65,14 @@ pub(super) fn trashes_for(node: &Node, path: &Path) -> Vec<PathBuf> {
     trashes
 }
 
-/// Available and total bytes.
+/// Returns the available and total bytes of the file system of `path`.
 fn space(path: &Path) -> (u64, u64) {
-    // A file system that reports no size is not taken for full.
+    // Treat a file system that reports no size as having unlimited space, not as full.
     hearth_disk::Space::of(path).map_or((u64::MAX, 0), |found| (found.free_bytes, found.total_bytes))
 }
 
-/// Leaves room on the file system of `trash` for guests and other services, which do not ask before they write.
+/// Purges entries until the file system of `trash` has its headroom. Guests and other services need it,
+/// because they do not reserve space before they write.
 pub(super) fn keep_headroom(trashes: &[PathBuf], trash: &Path) -> io::Result<()> {
     let is_enough = || {
         let (available, total) = space(trash);
@@ -90,7 +94,7 @@ fn oldest_purgeable(names: &[String]) -> Option<EntryName> {
     entries.filter(is_purgeable).min()
 }
 
-/// The entries on the file system of `path` that may yield, oldest first.
+/// Returns the purgeable entries on the file system of `path`, oldest first.
 fn purgeable(trashes: &[PathBuf], path: &Path) -> Vec<(EntryName, PathBuf)> {
     let near = trashes.iter().filter(|trash| same_file_system(trash, path));
     let mut entries: Vec<_> = near.flat_map(|trash| files::list(trash)).flatten().collect();
@@ -99,6 +103,7 @@ fn purgeable(trashes: &[PathBuf], path: &Path) -> Vec<(EntryName, PathBuf)> {
     entries
 }
 
+/// Purges entries, oldest first, until the predicate holds. Returns whether it does.
 pub(super) fn purge_until(
     trashes: &[PathBuf],
     path: &Path,
@@ -120,8 +125,9 @@ pub(super) fn purge_until(
     Ok(false)
 }
 
-/// Marks the oldest RBD entry as purged if the pool is nearly full; the next sync removes it. One at a time, because Ceph's
-/// figures lag. Returns whether there is such an entry.
+/// Marks the oldest RBD entry as purged if the pool is nearly full; the next sync removes it. Only one entry
+/// is marked at a time, because Ceph's usage figures lag. Returns whether a marked entry is waiting for
+/// removal.
 pub(super) async fn relieve_pool(ceph: &Ceph) -> Result<bool, HypervisorError> {
     let names = ceph.pool.trash().await?;
     let Some(oldest) = oldest_purgeable(&names) else {

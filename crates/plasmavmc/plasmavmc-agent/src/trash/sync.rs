@@ -1,5 +1,5 @@
-//! Reports the trash to the control plane and purges what it orders. Each storage class has its own tasks, so that one that
-//! hangs holds up no other.
+//! Reports the trash's entries to the control plane and purges those that it selects. Each storage class has
+//! its own task, so that hung storage does not block the other classes.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -25,14 +25,16 @@ use crate::volumes::VolumeError;
 
 const SYNC_INTERVAL: Duration = Duration::from_secs(300);
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
-/// Gathers the requests of a mass deletion.
+/// Minimum delay between syncs, so that the requests of a mass deletion are batched.
 const SYNC_PAUSE: Duration = Duration::from_millis(300);
 const SPACE_INTERVAL: Duration = Duration::from_secs(1);
-/// An empty trash has nothing to purge, and this agent announces its own entries. Other nodes add to a shared one.
+/// Polling interval while the trash is empty. It can be long, because there is nothing to purge and this
+/// agent signals its own new entries. Polling is still needed for entries that other nodes add to a shared
+/// trash.
 const EMPTY_INTERVAL: Duration = Duration::from_secs(10);
 const POOL_INTERVAL: Duration = Duration::from_secs(60);
 
-/// What the trash's tasks share.
+/// State shared by the trash's background tasks.
 #[derive(Debug, Default)]
 pub(crate) struct Trash {
     requests: watch::Sender<()>,
@@ -44,7 +46,8 @@ impl Trash {
         self.requests.send_replace(());
     }
 
-    /// Whether the shared directory is on the agent's own file system, as on a single machine.
+    /// Returns whether the shared directory is on the same file system as the agent's data, as in a
+    /// single-node installation.
     pub(super) fn shared_is_local(&self) -> bool {
         self.shared_is_local.load(Ordering::Relaxed)
     }
@@ -86,7 +89,7 @@ async fn keep_synced(node: &Node, hub: &CurrentHub, class: &str) {
     }
 }
 
-/// Purges for space, and requests a sync when the entries change.
+/// Purges entries when space is short, and requests a sync when the set of entries changes.
 async fn watch_space(node: &Node, class: &str) {
     while let Ok(Some(ceph)) = node.volumes.ceph_for(class) {
         sleep(POOL_INTERVAL).await;
@@ -98,7 +101,7 @@ async fn watch_space(node: &Node, class: &str) {
     }
     let mut known = Vec::new();
     loop {
-        // Before the listing, so that an entry which it misses ends the wait.
+        // Subscribe before listing, so that an entry that is added after the listing ends the wait below.
         let retired = super::RETIRED.notified();
         let mut entries = Vec::new();
         for trash in directories(node, class) {
@@ -110,7 +113,7 @@ async fn watch_space(node: &Node, class: &str) {
                 }
                 Ok((files::list(&trash)?, space::same_file_system(&trash, &data_dir)))
             });
-            // The sync logs a trash that cannot be read.
+            // Errors are ignored here, because the sync loop logs an unreadable trash.
             let (found, is_local) = checked.await.unwrap_or_default();
             entries.extend(found);
             if class == "shared" {
@@ -131,7 +134,7 @@ async fn watch_space(node: &Node, class: &str) {
     }
 }
 
-/// `None` if the storage is not mounted.
+/// Returns the name and used bytes of each entry of a storage class, or `None` if the storage is not mounted.
 async fn entries(node: &Node, class: &str) -> Result<Option<Vec<(String, u64)>>, TaskError> {
     if let Some(ceph) = node.volumes.ceph_for(class)? {
         return Ok(Some(
@@ -231,7 +234,8 @@ async fn purge(node: &Node, class: &str, order: &Purge) -> Result<(), VolumeErro
     release_snapshots(node, order).await
 }
 
-/// Needs no claim: no VM has these snapshots any more. A volume's next VM merges its layers.
+/// Releases the volume snapshots that belonged to a purged entry. The volumes need not be claimed, because no
+/// VM refers to these snapshots any more. Their layers are merged by the next VM that uses the volume.
 async fn release_snapshots(node: &Node, order: &Purge) -> Result<(), VolumeError> {
     for (volume_id, class) in order.volumes.clone() {
         let mut roots = node.volumes.roots().into_iter();

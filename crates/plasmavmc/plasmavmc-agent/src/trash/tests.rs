@@ -1,3 +1,5 @@
+//! Tests of retiring, restoring and purging disks that are stored as directories.
+
 use std::fs;
 
 use super::*;
@@ -20,7 +22,8 @@ fn with_data(trash: &Path) -> Vec<String> {
 #[tokio::test]
 async fn the_oldest_entries_yield_and_superseded_ones_never_do() {
     let parent = tempfile::tempdir().unwrap();
-    let (parent, trash) = (parent.path(), parent.path().join(files::TRASH));
+    let parent = parent.path();
+    let trash = parent.join(files::TRASH);
     for (disk, reason) in [
         ("kept", TrashReason::Superseded),
         ("old", TrashReason::Replaced),
@@ -45,7 +48,7 @@ async fn the_entry_of_an_interrupted_overwrite_is_restored_as_a_separate_file() 
         replaced_item: String::new(),
     };
     let copy = parent.path().join("two");
-    // The second time, nothing is left to do.
+    // The second restore is a no-op.
     for _ in 0..2 {
         restore(GuestDisk::Directory(&copy), &source, None).await.unwrap();
     }

@@ -5,8 +5,8 @@
 //!   slot: start of its step u32 | 12 x sample count u16 | 12 x average f32 | checksum u32
 //! ```
 //!
-//! A sample updates one slot in each tier. Nothing is synced: a crash may lose recent samples, and a slot that was written
-//! in part fails its checksum and reads as a gap.
+//! A sample updates one slot in each tier. Nothing is synced: a crash may lose recent samples, and a
+//! partially written slot fails its checksum and reads as a gap.
 
 use std::fs::{self, File};
 use std::io;
@@ -30,15 +30,16 @@ const _: () = assert!(
     "another metric needs another version"
 );
 
+/// A ring of slots with one time resolution.
 #[derive(Clone, Copy)]
 struct Tier {
     step_s: u32,
     slots: u32,
-    /// The header takes the place of slot 0.
+    /// Index of the tier's first slot in the file. The header occupies slot 0.
     first_slot: u32,
 }
 
-/// An hour, a day and 30 days.
+/// The tiers cover one hour, one day and 30 days.
 const TIERS: [Tier; 3] = [tier(10, 360, 1), tier(120, 720, 361), tier(3600, 720, 1081)];
 const FILE_BYTES: usize = 1801 * SLOT_BYTES;
 
@@ -64,7 +65,8 @@ struct Slot {
 }
 
 impl Slot {
-    /// The slot in `bytes`, if it is intact and belongs to the step that starts at `time_s`.
+    /// Decodes a slot. Returns `None` if it is damaged or belongs to a step other than the one that starts at
+    /// `time_s`.
     fn decode(bytes: &[u8], time_s: u32) -> Option<Self> {
         let (body, checksum) = bytes.split_last_chunk::<4>()?;
         if !body.starts_with(&time_s.to_le_bytes()) || crc32fast::hash(body).to_le_bytes() != *checksum {
@@ -155,7 +157,7 @@ impl History {
         Ok(())
     }
 
-    /// The last `since_s` seconds, from the finest tier that reaches back so far.
+    /// Reads the last `since_s` seconds from the finest tier that covers that range.
     pub(crate) fn read(&self, vm: Option<&MachineId>, now_s: u64, since_s: u64) -> io::Result<UsageHistory> {
         let reaches = |tier: &Tier| u64::from(tier.step_s * tier.slots) >= since_s;
         let tier = TIERS.into_iter().find(reaches).unwrap_or(TIERS[2]);
@@ -186,12 +188,14 @@ impl History {
         }
     }
 
-    /// A VM's history in hexadecimal, for the target of its migration. Empty if there is none.
+    /// Returns a VM's history file, hex-encoded, to send to its migration target. The result is empty if
+    /// there is no history.
     pub(crate) fn export(&self, vm: &MachineId) -> String {
         hex::encode(fs::read(self.path(Some(vm))).unwrap_or_default())
     }
 
-    /// Takes over what [`Self::export`] returned on another node. A migration never fails for its metrics.
+    /// Stores a history that [`Self::export`] returned on another node. Errors are only logged, because
+    /// metrics must not fail a migration.
     pub(crate) fn import(&self, vm: &MachineId, exported: &str) {
         let bytes = hex::decode(exported).unwrap_or_default();
         if bytes.len() == FILE_BYTES
@@ -203,7 +207,8 @@ impl History {
     }
 }
 
-/// Whether `bytes` begin with a header. Fails for a newer version, whose file must stay as it is.
+/// Returns whether `bytes` begin with a header. Fails if the file has a newer version, which must not be
+/// overwritten.
 fn check_header(bytes: &[u8]) -> io::Result<bool> {
     match bytes.strip_prefix(MAGIC).and_then(<[u8]>::first_chunk) {
         Some(version) if u32::from_le_bytes(*version) > VERSION => Err(io::Error::other(format!(

@@ -8,7 +8,7 @@ use crate::capacity::kib_of;
 
 /// `USER_HZ` is 100 on every architecture that Hearth runs on.
 const TICK_MS: u64 = 10;
-/// `/proc/diskstats` counts in these, whatever the device's sector size.
+/// The unit of the sector counts in `/proc/diskstats`, regardless of the device's sector size.
 const SECTOR_BYTES: u64 = 512;
 
 fn read(path: &str) -> String {
@@ -24,10 +24,11 @@ pub(super) fn counters(data_dir: &Path) -> UsageCounters {
     let memory = read("/proc/meminfo");
     let total = kib_of(&memory, "MemTotal:").map(|kib| kib << 10);
     let available = kib_of(&memory, "MemAvailable:").map(|kib| kib << 10);
-    // Partitions, bridges, taps and the like would count the same bytes again.
+    // Count only physical devices. Partitions, bridges and taps would count the same bytes again.
     let is_hardware = |class: &str, name: &str| Path::new(&format!("/sys/{class}/{name}/device")).exists();
     let disks = disk_totals(&read("/proc/diskstats"), &|name| is_hardware("block", name));
     let devices = read("/proc/thread-self/net/dev");
+    // Without a physical interface, fall back to the interface of the default route.
     let network = network_totals(&devices, &|name| is_hardware("class/net", name)).or_else(|| {
         let routes = read("/proc/thread-self/net/route");
         network_totals(&devices, &|name| {
@@ -55,7 +56,7 @@ pub(super) fn counters(data_dir: &Path) -> UsageCounters {
     }
 }
 
-/// User, nice, system, irq and softirq time. Guest time is part of user time.
+/// Sums user, nice, system, irq and softirq time. Guest time is included in user time.
 fn busy_ms(stat: &str) -> Option<u64> {
     let times = stat.lines().find_map(|line| line.strip_prefix("cpu "))?;
     Some(
@@ -66,13 +67,13 @@ fn busy_ms(stat: &str) -> Option<u64> {
     )
 }
 
-/// Reads, sectors read, writes and sectors written.
+/// Returns the total reads, sectors read, writes and sectors written of the selected disks.
 fn disk_totals(diskstats: &str, counts: &dyn Fn(&str) -> bool) -> Option<[u64; 4]> {
     let counted = |line: &&str| line.split_whitespace().nth(2).is_some_and(counts);
     sum_columns(diskstats.lines().filter(counted), [3, 5, 7, 9])
 }
 
-/// Bytes received and sent.
+/// Returns the total bytes received and sent by the selected interfaces.
 fn network_totals(devices: &str, counts: &dyn Fn(&str) -> bool) -> Option<[u64; 2]> {
     let rows = devices
         .lines()
@@ -80,7 +81,7 @@ fn network_totals(devices: &str, counts: &dyn Fn(&str) -> bool) -> Option<[u64; 
     sum_columns(rows.filter(|(name, _)| counts(name)).map(|(_, row)| row), [0, 8])
 }
 
-/// `None` without rows.
+/// Sums the given whitespace-separated columns. Returns `None` if there are no rows or a row is malformed.
 fn sum_columns<'a, const N: usize>(
     rows: impl Iterator<Item = &'a str>,
     columns: [usize; N],

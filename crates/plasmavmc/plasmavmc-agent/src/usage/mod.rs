@@ -17,9 +17,11 @@ pub(crate) use history::History;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 
+/// One value for each entry of `METRICS`.
 type Values = [Option<f64>; METRICS.len()];
 
-/// The counters of those of `vm_ids` that run here. Without ids: those of the node and of all its running VMs.
+/// Returns the counters of those VMs in `vm_ids` that run on this node. If `vm_ids` is empty, returns the
+/// counters of the node and of all its running VMs.
 pub(crate) fn counters(node: &Node, vm_ids: &[String]) -> Vec<UsageCounters> {
     if vm_ids.is_empty() {
         let vms = node.vms.ids().into_iter().filter_map(|id| vm_counters(node, &id));
@@ -38,7 +40,7 @@ fn vm_counters(node: &Node, id: &MachineId) -> Option<UsageCounters> {
     let spec = node.vms.spec(id)?;
     let disks = guest.probe().disks;
     let (vcpus, memory_bytes) = guest.size().unwrap_or((spec.vcpus, spec.memory_bytes));
-    // User-mode networking counts nothing.
+    // Traffic is counted only on tap devices, not with user-mode networking.
     let has_tap = node.network.has_firewall();
     let traffic = has_tap.then(|| node.network.traffic(&node.vms.port(id)));
     Some(UsageCounters {
@@ -78,8 +80,9 @@ pub(crate) async fn record(node: Arc<Node>) {
 
 #[derive(Debug, Default)]
 struct Sampler {
-    /// The last sample by VM id; the node's has the empty id.
+    /// The previous sample by VM id. The node's own sample has the empty id.
     last: BTreeMap<String, (Instant, Values)>,
+    /// Whether recording failed in the previous round. Only the first of consecutive failures is logged.
     failing: bool,
 }
 
@@ -99,7 +102,7 @@ impl Sampler {
                 }
                 next.failing = true;
             }
-            // The VM may have been removed meanwhile.
+            // If the VM was removed during sampling, delete the history file that was just recreated.
             if let Some(gone) = vm.filter(|id| node.vms.spec(id).is_none()) {
                 node.history.remove(&gone);
             }
@@ -109,7 +112,8 @@ impl Sampler {
     }
 }
 
-/// Gauges as they are, and counters as rates since the last sample. A counter that has restarted has no rate.
+/// Converts a sample into a history point: gauges are unchanged, and counters become rates since the previous
+/// sample. A counter that was reset has no rate.
 fn point(current: &Values, last: Option<(Duration, &Values)>) -> Values {
     std::array::from_fn(|index| {
         let value = current[index]?;

@@ -10,10 +10,11 @@ use crate::error::VmError;
 use crate::hardware::{medium, wanted_image};
 use crate::node::Node;
 
-/// How long one step drives a download. The next step continues it, so the VM stays responsive.
+/// How long one reconcile step waits for a download. The next step continues it, so the VM's task stays
+/// responsive.
 const DOWNLOAD_SLICE: Duration = Duration::from_secs(1);
 
-/// Why the drives do not hold what they should yet.
+/// The reason that the drives do not yet hold the assigned media.
 #[derive(Debug)]
 pub(super) enum Delay {
     Downloading,
@@ -29,7 +30,8 @@ impl Delay {
     }
 }
 
-/// A failure leaves the guest running as it is, so it is reported and not returned as an error.
+/// Inserts the assigned media. A failure does not affect the running guest, so it is returned as a [`Delay`]
+/// to report rather than as an error.
 pub(super) async fn reconcile(node: &Node, machine: &mut dyn Machine, spec: &VmSpec) -> Option<Delay> {
     let step = change_media(node, machine, spec).await;
     step.unwrap_or_else(|error| Some(Delay::Failed(chain(&error))))
@@ -42,7 +44,7 @@ async fn change_media(
 ) -> Result<Option<Delay>, VmError> {
     for (drive, inserted) in machine.media().await?.into_iter().enumerate() {
         let wanted = wanted_image(spec, drive);
-        // The cache names its files by their digests.
+        // Cached images are named by their digest, so the inserted file's name can be compared with it.
         if inserted == wanted.map(|image| image.sha256.to_ascii_lowercase()) {
             continue;
         }

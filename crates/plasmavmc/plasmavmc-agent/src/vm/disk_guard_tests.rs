@@ -1,4 +1,4 @@
-//! What a VM's task does to real disk files, and what it must leave alone. The VM is never started.
+//! Tests of which real disk files a VM's task changes and which it must preserve. The VM is never started.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -18,7 +18,7 @@ use crate::vm_tests::{World, id, node_with_disks, wanted};
 
 const SNAPSHOT: &str = "0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d";
 
-/// A node with the root disk of a VM that it has yet to be assigned.
+/// Creates a node that has a VM's root disk but no assignment for that VM yet.
 async fn with_root_disk() -> (World, PathBuf) {
     let dir = tempfile::tempdir().unwrap();
     let node = node_with_disks(dir.path()).await;
@@ -86,14 +86,14 @@ async fn a_rollback_happens_once_and_a_lost_root_disk_is_not_created_again() {
     assert_eq!(
         snapshot_status(seen),
         SnapshotStatus::Failed,
-        "a lost snapshot is not taken anew"
+        "a lost snapshot must not be recreated"
     );
     apply(&world, stopped(2)).await;
     let seen = apply(&world, with_snapshot(3, SnapshotGoal::Create, None)).await;
     assert_eq!(snapshot_status(seen), SnapshotStatus::Ready);
 
     for (generation, rollback, is_new) in [(4, "first", true), (5, "first", false), (6, "second", true)] {
-        // The open file keeps its inode number from being reused.
+        // Keeping the file open prevents its inode number from being reused.
         let before = fs::File::open(&root).unwrap();
         world.stop_agent().await;
         world.node = node_with_disks(world.dir.path()).await;
@@ -206,7 +206,7 @@ async fn a_copy_in_the_way_of_a_migration_or_a_promotion_goes_to_the_trash() {
     }
 }
 
-/// Asks once for the disks, for an export.
+/// Requests an export lease on the disks, without retrying.
 async fn borrow_disks(world: &World, epoch: u64, generation: u64) -> Result<Loan, TransferError> {
     let (commands, _) = world.node.vms.task(&id()).unwrap();
     let (done, reply) = tokio::sync::oneshot::channel();

@@ -1,4 +1,5 @@
-//! Lends the VM's disks to an export or import, and takes them back when the VM needs them.
+//! Leases the VM's disks to an export or import, and revokes the lease when the VM needs them. There is at
+//! most one lease at a time.
 
 use hearth_service::tasks::chain;
 use plasmavmc_client::agent::transfer_item::Kind;
@@ -11,26 +12,28 @@ use super::{VmTask, power_generation};
 use crate::error::VmError;
 use crate::transfer::{LeaseCommand, Loan, Staging, TransferError, item_volume, volumes_of};
 
-/// The state of lending.
+/// The VM task's side of the disk lease.
 #[derive(Debug, Default)]
 pub(super) struct Lending {
     borrower: Option<Borrower>,
-    /// The guest's process is known to have nothing left of an export. Unknown after adoption.
+    /// Whether the guest's process is known to have no state left from an export. It is `false` after
+    /// adoption, when that is unknown.
     guest_is_clean: bool,
 }
 
+/// The transfer that holds the lease.
 #[derive(Debug)]
 struct Borrower {
-    /// The assignment at the time of the loan.
+    /// The assignment at the time the lease was granted.
     wanted: Assignment,
-    /// The disks of a running guest; `None` is a root disk in the VM's directory.
+    /// The disks to export from a running guest. `None` stands for the root disk in the VM's directory.
     disks: Vec<Option<DiskId>>,
     running: bool,
     importing: bool,
-    /// It gives way to all other work.
+    /// Whether the lease is revoked in favour of any other work on the VM.
     is_background: bool,
     cancel: CancellationToken,
-    /// Closed once the loan has been dropped.
+    /// Closes when the transfer drops its [`Loan`].
     held: mpsc::Sender<()>,
 }
 
@@ -48,7 +51,7 @@ impl Lending {
         self.borrower.is_some()
     }
 
-    /// Returns once a transfer has given the disks back.
+    /// Waits until the transfer releases the lease. Never completes if there is no lease.
     pub(super) async fn returned(&mut self) {
         match &self.borrower {
             Some(borrower) => borrower.held.closed().await,
@@ -62,7 +65,8 @@ fn is_moving(wanted: &Assignment) -> bool {
     wanted.disks.as_ref().is_some_and(|plan| plan.moving.is_some())
 }
 
-/// Whether the step from one assignment to the next needs the disks. Stopping a guest that is not `running` does not.
+/// Returns whether changing the assignment from `before` to `after` needs the disks, so that the lease must
+/// be revoked. Stopping a guest that is not `running` does not.
 fn needs_disks(before: &Assignment, after: &Assignment, running: bool) -> bool {
     let stays_off = !running && after.power() != Power::On;
     let essence = |wanted: &Assignment| {
@@ -73,7 +77,7 @@ fn needs_disks(before: &Assignment, after: &Assignment, running: bool) -> bool {
             wanted.delete,
             wanted.migrate_out.is_some() || is_moving(wanted),
             (!stays_off).then_some(power),
-            // A rollback raises it.
+            // A rollback increments the boot generation.
             wanted.boot_generation,
             disk_bytes,
         )
@@ -86,7 +90,7 @@ fn needs_disks(before: &Assignment, after: &Assignment, running: bool) -> bool {
     essence(before) != essence(after) || !volumes(before).iter().all(|volume| kept.contains(volume))
 }
 
-/// The disks that a request is about.
+/// Returns the disks that a request selects. An export without items selects all disks that are not excluded.
 fn requested_disks(request: &TransferRequest, spec: &VmSpec, importing: bool) -> Vec<TransferItem> {
     if importing || !request.items.is_empty() {
         let disks = request.items.iter();
@@ -111,7 +115,8 @@ fn requested_disks(request: &TransferRequest, spec: &VmSpec, importing: bool) ->
 }
 
 impl VmTask {
-    /// Ends a loan that is over or in the way, and cleans up after any earlier one. Runs before every other step.
+    /// Ends the lease if it was released or conflicts with the assignment. If no lease remains, cleans up
+    /// after the last export and recovers an interrupted import. Runs before every other step.
     pub(super) async fn settle_loan(&mut self, wanted: &Assignment) -> Result<(), VmError> {
         let running = self.machine.is_some();
         let node_stops = self.hold.is_some();
@@ -130,7 +135,7 @@ impl VmTask {
         }
         let machine = self.machine.as_mut().filter(|_| !self.lending.guest_is_clean);
         if let Some(export) = machine.and_then(|machine| machine.export()) {
-            // Not fatal: the guest must remain stoppable.
+            // An error is only logged, because it must still be possible to stop the guest.
             match export.finish(false).await {
                 Ok(()) => self.lending.guest_is_clean = true,
                 Err(error) => {
@@ -157,16 +162,17 @@ impl VmTask {
         })
     }
 
-    /// Interrupts a replication, which starts again afterwards.
+    /// Revokes a background lease. The replication that held it retries later.
     pub(super) async fn end_background_loan(&mut self) {
         if let Some(borrower) = self.lending.borrower.take_if(|borrower| borrower.is_background) {
             borrower.recall().await;
-            // The next step repeats it, and reports its error.
+            // The error can be ignored here: the next step repeats the call and reports it.
             let _ = self.settle_loan(&borrower.wanted).await;
         }
     }
 
-    /// The requester may have gone away; a loan is then dropped, which the next step notices.
+    /// Handles a transfer's request. If the transfer is no longer waiting for the reply, the grant is
+    /// dropped, and the next step ends the lease.
     pub(super) async fn handle_lease(&mut self, command: LeaseCommand) {
         let export = self.machine.as_mut().and_then(|machine| machine.export());
         let guest = export.zip(self.lending.borrower.as_ref());
@@ -194,7 +200,8 @@ impl VmTask {
 
     async fn lend(&mut self, request: &TransferRequest, importing: bool) -> Result<Loan, TransferError> {
         let wanted = self.desired.borrow().clone();
-        // A running guest still has its files open, and an export may be the only way to save them.
+        // Check for missing disk files only if the VM is stopped. A running guest still has its files open,
+        // and an export may be the only way to save their data.
         if !importing && self.machine.is_none() {
             self.inspect_disks(&wanted, &*self.hypervisor(&wanted)?);
             if self.desired.has_changed().unwrap_or(true)
@@ -211,7 +218,8 @@ impl VmTask {
         if !request.background {
             self.end_background_loan().await;
         }
-        // The control plane queues an import behind every export, except a cluster backup or a replication. Those start over.
+        // The control plane queues an import behind every export except cluster backups and replication.
+        // Revoke the lease of such an export; it starts again later.
         if let Some(borrower) = self
             .lending
             .borrower
@@ -268,7 +276,7 @@ impl VmTask {
         })
     }
 
-    /// Disks are lent only while the VM is steadily running or stopped.
+    /// Checks that the request matches the applied assignment and that the VM is steadily running or stopped.
     fn check_lendable(
         &self,
         wanted: &Assignment,
@@ -356,7 +364,7 @@ mod tests {
             power_generation,
             ..Assignment::default()
         };
-        // With `On`, the guest has shut itself down.
+        // A stopped guest whose assignment says `On` has shut itself down.
         for before in [Power::Off, Power::OffForced, Power::On] {
             for after in [Power::Off, Power::OffForced, Power::On] {
                 let cancels = needs_disks(&request(before, 1), &request(after, 2), false);

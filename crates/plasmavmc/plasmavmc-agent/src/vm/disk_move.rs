@@ -1,11 +1,12 @@
-//! Moves a disk of the VM to other storage of this node.
+//! Moves one of the VM's disks to different storage on this node.
 //!
 //! ```text
 //!   copy the files ─> mirror the active layer ─> HELD ──committed──> the guest uses the new copy
 //!         └──────────── any failure ──────────────┴────aborted─────> it keeps the old one
 //! ```
 //!
-//! HELD is journaled before it is reported. Nothing writes to the disk then, so the control plane may choose either copy.
+//! HELD is journaled before it is reported. In that state nothing writes to the disk and both copies are
+//! identical, so the control plane may choose either.
 
 use std::time::Duration;
 
@@ -37,7 +38,8 @@ impl VmTask {
             .get_or_insert_with(|| Reporter::new(&self.node, id, self.id.as_str()))
     }
 
-    /// Waits for the decision on a held move and carries it out, or undoes an interrupted one. Runs before all else that touches the disks.
+    /// Waits for the control plane's decision on a held move and applies it, or rolls back an interrupted
+    /// move. Runs before every other step that touches the disks.
     pub(super) async fn settle_move(
         &mut self,
         wanted: &Assignment,
@@ -48,20 +50,23 @@ impl VmTask {
         let Some(held) = self.progress.held_move.clone() else {
             return self.end_move(wanted, false).await.map(|()| None);
         };
+        // Only a newer assignment that no longer contains the move is a decision. Until then, keep reporting
+        // the move as held.
         if !wanted.delete && (wanted.generation <= held.generation || has_move(wanted, &held.id)) {
             self.move_reporter(&held.id).put(StorageReport {
                 done: true,
                 ..Default::default()
             });
             if self.hold.is_some() {
-                // The guest cannot shut down without its disk.
+                // The guest's disk requests are blocked, so it cannot shut down cleanly.
                 if let Some(mut machine) = self.machine.take() {
                     machine.end().await?;
                     self.stop_outcome = StopOutcome::Forced;
                 }
                 self.notify_stopped();
             }
-            // A restarted agent connects only once it has seen every VM.
+            // Report the VM even while waiting: a restarted agent connects to the control plane only after it
+            // has observed every VM.
             if !self.node.observations.all().contains_key(&self.id) {
                 self.report(
                     wanted,
@@ -94,6 +99,7 @@ impl VmTask {
         .map(|()| None)
     }
 
+    /// Ends the mirror of a running guest, and switches the guest to the new copy if `switch` is set.
     async fn end_move(&mut self, wanted: &Assignment, switch: bool) -> Result<(), VmError> {
         let Some(machine) = self.machine.as_mut() else {
             return Ok(());
@@ -104,7 +110,8 @@ impl VmTask {
         let Err(error) = mirrors.end_move(switch).await else {
             return Ok(());
         };
-        // A guest that is dead or is to be killed must not wait for its monitor.
+        // The monitor failed. That must not block a forced stop, and is no error if the guest has already
+        // exited.
         if wanted.power() == plasmavmc_client::agent::Power::OffForced {
             machine.end().await?;
         }
@@ -115,7 +122,8 @@ impl VmTask {
         }
     }
 
-    /// Creates a volume that has never been used, and returns whether the guest has it open.
+    /// Prepares a volume for copying by creating it if it has never been used. Returns whether the guest has
+    /// it open.
     pub(super) async fn prepare_to_copy(&mut self, volume: &Volume) -> Result<bool, VmError> {
         if let Some(machine) = &mut self.machine
             && machine
@@ -131,13 +139,13 @@ impl VmTask {
             .map(|_| false)
     }
 
-    /// Makes the copy that the assignment asks for, unless that has been tried.
+    /// Copies the disk that the assignment moves, unless this move has already been attempted.
     pub(super) async fn advance_move(
         &mut self,
         wanted: &Assignment,
         hypervisor: &dyn Hypervisor,
     ) -> Option<Next> {
-        // An assignment from the journal may be outdated.
+        // Require an assignment from the control plane, because one from the journal may be outdated.
         let is_due =
             self.disk_move.is_none() && self.hold.is_none() && self.node.vms.assigned_ms(&self.id).is_some();
         let plan = moving(wanted).filter(|_| is_due && !self.presence.is_unconfirmed())?;
@@ -194,14 +202,19 @@ impl VmTask {
         let mut desired = self.desired.clone();
         let work = Box::pin(async {
             let target = copies::begin(&node, to).await?;
-            let copied = original
+            let copied_bytes = original
                 .copy_to(&target.disk, to, &|sent, left| reporter.progress(sent, left))
                 .await?;
             if let Some(mirrors) = mirrors {
                 mirrors.start_move(&original.files, &target.disk).await?;
-                copy::mirrored(mirrors, &|sent, left| reporter.progress(copied + sent, left)).await?;
+                copy::mirrored(mirrors, &|sent, left| {
+                    reporter.progress(copied_bytes + sent, left)
+                })
+                .await?;
                 node.fail_points.reach("agent.move.mirrored").await;
-                // During an outage the guest keeps writing, and the mirror keeps up.
+                // Block the guest's disk requests only after the control plane has echoed this id, which
+                // shows that it is available to decide. During an outage the guest keeps writing and the
+                // mirror keeps up.
                 let request = uuid::Uuid::now_v7().as_u64_pair().1;
                 reporter.put(StorageReport {
                     request,
@@ -220,8 +233,8 @@ impl VmTask {
         let copied = tokio::select! {
             copied = copies::within_reserve(&node, std::slice::from_ref(to), work) => copied,
             () = taken_back(&mut self.desired, |wanted| has_move(wanted, &plan.id), &node, &port) => Err(MigrationError::Cancelled.into()),
-            Some(asked) = interruption(&mut self.commands) => {
-                command = Some(asked);
+            Some(received) = interruption(&mut self.commands) => {
+                command = Some(received);
                 Err(MigrationError::Cancelled.into())
             }
             () = node.tasks.stopping() => Err(MigrationError::Cancelled.into()),

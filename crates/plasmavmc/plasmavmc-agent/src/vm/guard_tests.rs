@@ -1,4 +1,5 @@
-//! What happens to a VM's directory when the VM leaves, and when its firmware state may be absent.
+//! Tests of when a departing VM's directory is destroyed or trashed, and of when missing firmware state is
+//! accepted.
 
 use plasmavmc_client::agent::{Assignment, DiskPlan, VmSpec};
 use plasmavmc_client::trash::TrashReason;
@@ -44,7 +45,12 @@ fn a_directory_is_destroyed_only_on_request_or_if_its_data_is_elsewhere() {
             Some(TrashReason::Deleted),
         ),
         ("evicted", &evicted, json!({}), superseded),
-        ("in the way of a migration", &arriving, json!({}), superseded),
+        (
+            "replaced by an incoming migration",
+            &arriving,
+            json!({}),
+            superseded,
+        ),
         ("handed over", &evicted, handed_over.clone(), None),
         (
             "handed over, but a failover came first",
@@ -58,9 +64,9 @@ fn a_directory_is_destroyed_only_on_request_or_if_its_data_is_elsewhere() {
             json!({"came": {"epoch": 4}}),
             None,
         ),
-        ("of an aborted migration", &migrated, ran_in(4), None),
+        ("left by an aborted migration", &migrated, ran_in(4), None),
         ("resumed here", &evicted, ran_in(4), superseded),
-        ("of an earlier migration", &migrated, ran_in(3), superseded),
+        ("left by an earlier migration", &migrated, ran_in(3), superseded),
     ] {
         let reason = match disposal(wanted, &serde_json::from_value(progress).unwrap()) {
             Disposal::Trash(_, reason) => Some(reason),

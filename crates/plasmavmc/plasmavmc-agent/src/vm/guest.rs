@@ -1,4 +1,4 @@
-//! Publishes what the hypervisor sees of the guest, and freezes it for snapshots.
+//! Publishes the guest state that the hypervisor reports, and freezes the guest's file systems for snapshots.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,6 +15,7 @@ use crate::guest::{Freeze, Guest};
 const FIRMWARE_POLL: Duration = Duration::from_millis(200);
 const FREEZE_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The VM task's handle to its entry in the node's guest registry.
 #[derive(Debug, Default)]
 pub(super) struct GuestLink {
     guest: Option<Arc<Guest>>,
@@ -22,7 +23,8 @@ pub(super) struct GuestLink {
 }
 
 impl GuestLink {
-    /// The status reason: `reason`, or else why a running guest does not boot.
+    /// Returns the status reason to report: `reason` if it is set, and otherwise the boot failure of a
+    /// running guest.
     pub(super) fn reason(&self, state: VmState, reason: String) -> String {
         match self.boot_failure {
             Some(failure) if state == VmState::Running && reason.is_empty() => failure.to_owned(),
@@ -32,7 +34,7 @@ impl GuestLink {
 }
 
 impl VmTask {
-    /// Probes the guest after a step. Returns when the next step is due, at the latest at `wait`.
+    /// Probes the guest after a step. Returns when the next step is due, which is no later than `deadline`.
     pub(super) async fn watch_guest(&mut self, wait: Instant) -> Instant {
         let pid = self.machine.as_ref().map(|machine| machine.info().pid);
         let reported = self.guest_link.boot_failure;
@@ -88,8 +90,8 @@ impl VmTask {
         self.guest_link = GuestLink::default();
     }
 
-    /// Freezes the guest for a step of the VM's task. A hung guest agent delays that step by at most [`FREEZE_TIMEOUT`], and a
-    /// request to stop or delete the VM not at all.
+    /// Freezes the guest's file systems within a step of the VM's task. A hung guest agent delays the step by
+    /// at most [`FREEZE_TIMEOUT`]. A request to stop or delete the VM ends the wait immediately.
     pub(super) async fn freeze_guest(&mut self) -> Freeze {
         // A guest that was just adopted or resumed has not been probed yet.
         self.watch_guest(Instant::now()).await;

@@ -3,7 +3,7 @@
 //! ```text
 //!   assigned, not attached:  claim, create, blockdev-add, device_add  ──> attached
 //!   attached, not assigned:  device_del ──guest releases it──> blockdev-del ──> no longer reported
-//!                               └──not within UNPLUG_LIMIT──> reported as kept, not requested again
+//!                               └──not within UNPLUG_TIMEOUT──> reported as `kept`, no more requests
 //! ```
 //!
 //! The attached disks are read from the hypervisor every time. Only the unplug deadlines are kept in memory.
@@ -43,7 +43,7 @@ pub(crate) struct Hotplug {
     unplugging: BTreeMap<DiskId, PendingUnplug>,
     /// The volume states last observed.
     seen: Vec<VolumeSeen>,
-    /// The volumes as they were measured while no guest ran.
+    /// The volume states that were measured while the VM was stopped.
     stopped: Vec<VolumeSeen>,
     /// The assignment generation that `seen` corresponds to.
     generation: Option<u64>,
@@ -57,6 +57,7 @@ fn wanted_volumes(wanted: &Assignment) -> Vec<&Volume> {
         .collect()
 }
 
+/// Returns whether `observation` is of this volume in its current epoch.
 fn is_about(seen: &VolumeSeen, volume: &Volume) -> bool {
     seen.volume_id == volume.volume_id && seen.epoch == volume.epoch
 }
@@ -75,7 +76,7 @@ impl Hotplug {
         };
     }
 
-    /// The volumes of a stopped VM that are not known to have their size.
+    /// Returns the volumes of a stopped VM that have not yet been measured at their assigned size.
     pub(crate) fn possibly_too_small<'a>(&self, wanted: &'a Assignment) -> Vec<&'a Volume> {
         let mut volumes = wanted_volumes(wanted);
         volumes.retain(|volume| {
@@ -85,12 +86,12 @@ impl Hotplug {
         volumes
     }
 
-    /// Records the size of a stopped VM's volume, or why it cannot grow.
+    /// Records the size of a stopped VM's volume, or the error that prevented growing it.
     pub(crate) fn record_stopped(&mut self, volume: &Volume, size_bytes: Result<u64, VmError>) {
         let error = size_bytes.as_ref().err().map(|error| chain(error));
         self.stopped.retain(|seen| seen.volume_id != volume.volume_id);
         self.stopped.push(VolumeSeen {
-            // The guest will have it at its next start.
+            // Report the volume as attached, because the guest gets it at its next start.
             plugged: true,
             ..seen(volume, size_bytes.unwrap_or(0), error)
         });
@@ -117,7 +118,7 @@ impl Hotplug {
         self.copies.push((source, done));
     }
 
-    /// Replies for the copies that have finished.
+    /// Sends the replies for the copies that have finished.
     async fn poll_copies(&mut self, machine: &mut dyn Machine) {
         let mut open = Vec::new();
         for (source, done) in std::mem::take(&mut self.copies) {
@@ -146,7 +147,7 @@ impl Hotplug {
         self.seen.iter().any(|seen| is_about(seen, volume))
     }
 
-    /// The volume states to report, and whether they are complete for this assignment.
+    /// Returns the volume states to report, and whether they are complete for this assignment.
     pub(crate) fn report(&self, wanted: &Assignment) -> (Vec<VolumeSeen>, bool) {
         (self.seen.clone(), self.generation == Some(wanted.generation))
     }
@@ -208,8 +209,9 @@ impl Hotplug {
         Ok((waits || !self.copies.is_empty()).then_some(POLL_INTERVAL))
     }
 
-    /// Whether the guest has RBD volumes and was last seen with exactly the volumes of this assignment. Its disks are then not
-    /// polled: listing them makes QEMU read from Ceph in its main loop, which would freeze the guest during an outage.
+    /// Returns whether the guest has RBD volumes and was last observed with exactly the volumes of this
+    /// assignment. The caller then skips polling the disks: listing them makes QEMU read from Ceph in its
+    /// main loop, which would freeze the guest during a Ceph outage.
     pub(crate) fn is_settled_on_rbd(&self, wanted: &Assignment) -> bool {
         let volumes = wanted_volumes(wanted);
         let done = |(seen, volume): (&VolumeSeen, &&Volume)| {
@@ -239,8 +241,9 @@ impl Hotplug {
             .await?
             .iter()
             .any(|disk| disk.id == *id && disk.in_guest);
-        // A file that the guest has released is always closed. A request cannot be withdrawn, so a paused guest gets none:
-        // it would drop the disk when it resumes, long after the detach has failed.
+        // Once the guest has released a disk, always close its file. Never send an unplug request to a paused
+        // guest: the request cannot be withdrawn, so the guest would drop the disk on resuming, long after
+        // the detach has failed.
         if !in_guest || (!is_paused && now < unplugging.until && now >= unplugging.again_at) {
             unplugging.again_at = now + UNPLUG_RETRY;
             machine.unplug(id).await?;
@@ -273,7 +276,7 @@ impl Hotplug {
         }
         for disk in attached
             .iter()
-            .filter(|disk| volumes.iter().all(|v| v.volume_id != disk.id.as_str()))
+            .filter(|disk| volumes.iter().all(|volume| volume.volume_id != disk.id.as_str()))
         {
             let kept = self
                 .unplugging
@@ -323,7 +326,7 @@ async fn plug(
             ));
         }
     }
-    // Holds the volume's lock until the guest has taken it.
+    // `ready` holds the volume's lock until the guest has opened the volume.
     let ready = disks::volume_ready(node, volume).await?;
     if let Some(ceph) = node.volumes.ceph_for(&volume.class)? {
         machine.open_volume(&ready.disk).await?;

@@ -12,7 +12,7 @@
 //! either state is paused, with its disks closed for writing, until the control plane decides. An older assignment may still
 //! be in flight, so a migration counts as aborted only when `spent_epoch` says so.
 //!
-//! A stopped VM goes through the same states, with files in the place of a guest.
+//! A stopped VM goes through the same states, but only its files are sent.
 
 use hearth_service::tasks::chain;
 use plasmavmc_client::agent::{Assignment, MigrateIn, MigrateOut, Observed, Passage, Power, VmState};
@@ -36,7 +36,7 @@ use crate::storage::copies;
 use crate::transfer::volumes_of;
 use crate::{disks, fencing};
 
-/// Returns when the assignment no longer satisfies `same`.
+/// Waits until a new assignment no longer satisfies `predicate`, and leaves that assignment marked as unread.
 async fn otherwise(desired: &mut watch::Receiver<Assignment>, same: impl Fn(&Assignment) -> bool) {
     while desired.changed().await.is_ok() {
         if !same(&desired.borrow_and_update()) {
@@ -46,7 +46,8 @@ async fn otherwise(desired: &mut watch::Receiver<Assignment>, same: impl Fn(&Ass
     }
 }
 
-/// Returns when a migration or move is no longer `wanted`. Security group changes are applied meanwhile.
+/// Waits until a new assignment cancels a migration or disk move. Security group changes are applied in the
+/// meantime.
 pub(super) async fn taken_back(
     desired: &mut watch::Receiver<Assignment>,
     is_wanted: impl Fn(&Assignment) -> bool,
@@ -66,12 +67,14 @@ pub(super) async fn taken_back(
     }
 }
 
+/// Returns whether the assignment requests the outgoing migration with this epoch.
 fn goes(wanted: &Assignment, epoch: u64) -> bool {
     let out = wanted.migrate_out.as_ref();
     !wanted.delete
         && out.is_some_and(|out| out.epoch == epoch && (out.offline || wanted.power() == Power::On))
 }
 
+/// Returns whether the assignment requests the incoming migration with this epoch.
 fn comes(wanted: &Assignment, epoch: u64) -> bool {
     wanted.migrate_in.is_some() && !wanted.delete && wanted.epoch == epoch
 }
@@ -81,7 +84,7 @@ impl VmTask {
         self.progress.port(&self.id)
     }
 
-    /// The migration status to report.
+    /// Returns the migration progress to report.
     pub(super) fn passage(&self, wanted: &Assignment) -> Option<Passage> {
         if let Some((epoch, sent)) = self.progress.handed_over {
             return Some(Passage {
@@ -143,7 +146,7 @@ impl VmTask {
         {
             self.go_on_here(wanted, incoming).await?;
         }
-        // A guest that is to be stopped must not wait for its monitor.
+        // Skip this for a guest that is to be stopped, so that an unresponsive monitor cannot block the stop.
         if let Some(machine) = &mut self.machine
             && machine.info().epoch == wanted.epoch
             && wanted.power() == Power::On
@@ -154,6 +157,7 @@ impl VmTask {
         Ok(None)
     }
 
+    /// Reports a guest that has been handed over, while the control plane's decision is pending.
     async fn handed_over(&mut self, wanted: &Assignment) -> Result<Next, VmError> {
         if self.hold.is_some() {
             // The node is shutting down, so the paused copy is killed.
@@ -173,7 +177,8 @@ impl VmTask {
         Ok(self.idle())
     }
 
-    /// The outgoing migration to start now, if any.
+    /// Returns the outgoing migration to start now, if any. A migration that has failed is not retried in the
+    /// same epoch.
     pub(super) fn pending_migration(&self, wanted: &Assignment) -> Option<MigrateOut> {
         let out = wanted.migrate_out.as_ref()?;
         let broken = self
@@ -243,25 +248,25 @@ impl VmTask {
         let sent = tokio::select! {
             sent = transfer::send(&node, machine.as_deref_mut(), &disks, &out, greeting, tell) => sent,
             () = taken_back(&mut self.desired, |wanted| goes(wanted, out.epoch), &node, &port) => Err(MigrationError::Cancelled),
-            Some(asked) = interruption(&mut self.commands) => {
-                command = Some(asked);
+            Some(received) = interruption(&mut self.commands) => {
+                command = Some(received);
                 Err(MigrationError::Cancelled)
             }
             () = tasks.stopping() => Err(MigrationError::Cancelled),
         };
         let sent = match sent {
-            Ok(sent) => {
+            Ok(stats) => {
                 self.node.fail_points.reach("agent.migrate.sent").await;
                 // Journal the handover before reporting it.
                 let handed = Progress {
-                    handed_over: Some((out.epoch, sent)),
+                    handed_over: Some((out.epoch, stats)),
                     copied_volumes: u32::try_from(disks.volumes.len()).ok(),
                     paused_by_agent: true,
                     ..self.progress.clone()
                 };
                 self.save_progress(handed).map_err(|error| chain(&error))
             }
-            Err(broken) => Err(chain(&broken)),
+            Err(error) => Err(chain(&error)),
         };
         match sent {
             Ok(()) => self.node.fail_points.reach("agent.migrate.handed").await,
@@ -282,7 +287,7 @@ impl VmTask {
         Ok(Next::Again)
     }
 
-    /// The disks to send, and the files of those that are volumes.
+    /// Returns the disks to send, and the file manifest of each volume among them.
     async fn local_disks(
         &mut self,
         wanted: &Assignment,
@@ -400,8 +405,8 @@ impl VmTask {
             taken = coming => taken,
             error = reserve.reached() => Err(error.into()),
             () = otherwise(&mut self.desired, |wanted| comes(wanted, epoch)) => Err(MigrationError::Cancelled.into()),
-            Some(asked) = interruption(&mut self.commands) => {
-                command = Some(asked);
+            Some(received) = interruption(&mut self.commands) => {
+                command = Some(received);
                 Err(MigrationError::Cancelled.into())
             }
             () = node.tasks.stopping() => Err(MigrationError::Cancelled.into()),
@@ -421,6 +426,7 @@ impl VmTask {
         Ok(Next::Again)
     }
 
+    /// Journals the arrival, and only then acknowledges it to the source.
     async fn arrived(&mut self, wanted: &Assignment, taken: Taken) -> Result<(), VmError> {
         let Taken {
             machine,
@@ -453,7 +459,7 @@ impl VmTask {
             ..Progress::default()
         })?;
         self.node.fail_points.reach("agent.migrate.arrived").await;
-        // If the source does not get this, it keeps the guest and this copy is deleted.
+        // If the acknowledgement is lost, the source keeps the guest and this copy is deleted.
         if let Err(error) = source.answer(None).await {
             tracing::warn!(vm = %self.id, epoch, error = %chain(&error), "cannot confirm the arrival to the source node");
         }
@@ -466,7 +472,7 @@ impl VmTask {
         if spec.movable {
             self.node.may_start_movable(&self.id)?;
         }
-        // Hold the volume locks until the guest has taken them.
+        // Hold the volume locks until the guest has opened the volumes.
         let mut claimed = Vec::new();
         for volume in spec.boot_volume.iter().chain(&spec.volumes) {
             claimed.push(self.node.volumes.claim(volume).await?);
@@ -512,6 +518,7 @@ impl VmTask {
             .put(&self.id, self.arrival(wanted, String::new()));
     }
 
+    /// Builds the target's report of an incoming migration. `address` is empty unless this node is listening.
     fn arrival(&self, wanted: &Assignment, address: String) -> Observed {
         let mut seen = self.observed(wanted, VmState::Preparing, false, String::new());
         seen.passage = Some(Passage {
@@ -577,6 +584,7 @@ impl Taking<'_> {
         Ok(())
     }
 
+    /// Receives the disk files and, in a live migration, the guest's state. Returns `None` for a stopped VM.
     async fn load(
         &self,
         (mut waiting, from): (Listener, &MigrateIn),
@@ -641,12 +649,14 @@ impl Taking<'_> {
         Ok(Some(machine))
     }
 
-    /// The specification of the receiving machine. Its volumes are not claimed: the source still holds them.
+    /// Builds the specification of the receiving machine. Its volumes are not claimed, because the source
+    /// still holds them.
     fn spec(&self, attachment: Attachment, running: Option<&Running>) -> Result<MachineSpec, VmError> {
         let spec = self.wanted.spec.clone();
         let mut spec = spec.ok_or_else(|| VmError::Spec("the assignment has no specification".into()))?;
         if let Some(running) = running {
-            // Pending changes stay pending. The size comes with the hypervisor's description of the machine.
+            // Use the settings that the guest is running with, so that pending changes stay pending. Its size
+            // comes from the hypervisor's description of the machine.
             spec.settings_json.clone_from(&running.settings_json);
         }
         let spec = &spec;

@@ -1,4 +1,4 @@
-//! Keeps a running guest's ports and secondary NICs as its assignment has them.
+//! Reconciles a running guest's network ports and secondary NICs with its assignment.
 
 use std::time::Duration;
 
@@ -10,12 +10,13 @@ use super::VmTask;
 use crate::error::VmError;
 use crate::net::{Guest, Port, port_id};
 
-/// How long a step waits for the guest to release a NIC. After that the task reports it and asks again at every poll.
+/// How long a step waits for the guest to release a NIC. After that, the task reports an error and repeats
+/// the request at every poll.
 const UNPLUG_WAIT: Duration = Duration::from_secs(8);
 const UNPLUG_POLL: Duration = Duration::from_millis(100);
 
 impl VmTask {
-    /// The ports of all NICs, NIC 0 first.
+    /// Returns the ports of all NICs, starting with NIC 0.
     pub(super) fn ports(&self, wanted: &Assignment) -> Result<Vec<Port>, VmError> {
         let spec = wanted.spec.as_ref();
         let spec = spec.ok_or_else(|| VmError::Spec("the assignment has no specification".into()))?;
@@ -34,7 +35,7 @@ impl VmTask {
         Ok(ports.collect())
     }
 
-    /// Unplugs the NICs that are no longer wanted, updates the ports, and plugs the missing NICs.
+    /// Unplugs the NICs that are no longer assigned, updates the ports, and plugs in the missing NICs.
     pub(super) async fn reconcile_nics(&mut self, wanted: &Assignment, patient: bool) -> Result<(), VmError> {
         let ports = self.ports(wanted)?;
         let primary = self.port();

@@ -1,17 +1,20 @@
-//! Pause and reset of a running guest.
+//! Pauses, resumes and resets a running guest.
 //!
-//! Both are levels. A guest is paused for as long as its assignment says so. The assignment also counts the resets
-//! requested since the VM was created, and the journal counts those completed.
+//! Both pause and reset are level-triggered. A guest is paused for as long as its assignment says so. The
+//! assignment also counts the resets requested since the VM was created, and the journal counts those
+//! completed.
 //!
 //! ```text
 //!   requested > completed:  journal "pending" ─> pause ─> reset ─> journal "completed" ─> resume
 //! ```
 //!
-//! The guest executes nothing while a reset is pending, so repeating the reset after a crash cannot be told from doing it
-//! once. Where a reset starts a new process, a changed pid shows that it has been done.
+//! The guest executes nothing while a reset is pending, so repeating the reset after a crash has the same
+//! effect as doing it once. If the hypervisor resets by starting a new process, a changed pid shows that the
+//! reset is done.
 //!
-//! The agent resumes only guests that it paused itself, and journals that before it pauses. The same holds for a guest
-//! that is migrating, until the control plane has decided where it runs. A guest that has suspended itself is woken.
+//! The agent resumes only guests that it paused itself, and it journals each pause beforehand. A migrating
+//! guest is likewise journaled as paused until the control plane has decided where it runs. A guest that has
+//! suspended itself is woken.
 
 use plasmavmc_hypervisor::{Machine, RunState};
 
@@ -20,15 +23,16 @@ use crate::journal::Progress;
 
 /// QEMU's run state after a failed disk write.
 const IO_ERROR: &str = "io-error";
-/// QEMU's run state after a completed outgoing migration. Unless the guest was handed over, it still belongs here.
+/// QEMU's run state after a completed outgoing migration. Unless the guest was handed over, it must be
+/// resumed on this node.
 const POST_MIGRATE: &str = "postmigrate";
 
 /// The status of a guest.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum GuestStatus {
-    /// It is running or paused, with the status reason.
+    /// The guest is running or paused. `reason` is the status reason to report.
     Here { paused: bool, reason: String },
-    /// It has exited.
+    /// The guest has exited.
     Ended,
 }
 
@@ -54,7 +58,7 @@ pub(crate) async fn reset(
 /// What to do with a guest's vCPUs.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum CpuAction {
-    /// Nothing; report this status.
+    /// Do nothing, and report this status.
     Report(GuestStatus),
     /// Journal the pause, then pause.
     Pause,

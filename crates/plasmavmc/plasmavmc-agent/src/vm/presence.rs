@@ -1,6 +1,8 @@
-//! Checks that the disks and firmware state that a VM once had are still there. Nothing creates them again.
+//! Checks that the disks and firmware state files that a VM once had still exist. Missing ones are reported
+//! and never silently recreated.
 //!
-//! The control plane keeps the list, because this node's journal may be missing together with the disks.
+//! The control plane stores the list of expected files, because this node's journal may be lost together with
+//! the disks.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -19,16 +21,18 @@ use crate::error::VmError;
 use crate::transfer::volumes_of;
 use crate::volumes::{VolumeError, check_layers};
 
-/// Marks firmware state as replaced on purpose, until the control plane has the new list of files.
+/// Marker file that shows that firmware state was replaced deliberately. It is removed once the control plane
+/// has the new list of files.
 const STATE_RESET: &str = "firmware-reset";
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The result of the last inspection.
+/// The result of the last inspection of the VM's disks.
 #[derive(Debug, Default)]
 pub(super) struct Presence {
     epoch: u64,
     report: DiskReport,
-    /// A disk is absent, and only the journal says that it was never created.
+    /// A disk is absent, and only the possibly outdated assignment from the journal says that it was never
+    /// created.
     unconfirmed: bool,
 }
 
@@ -45,7 +49,7 @@ impl Presence {
         self.report.missing.first()
     }
 
-    /// Fails unless the disks may be used, and those that are absent may be created.
+    /// Succeeds if the existing disks may be used and the absent ones may be created.
     pub(super) fn check(&self) -> Result<(), VmError> {
         match self.missing() {
             Some(missing) => Err(VmError::Spec(missing.clone())),
@@ -57,7 +61,7 @@ impl Presence {
     }
 }
 
-/// Call this before firmware state files are removed on a user's request.
+/// Marks the firmware state as deliberately reset. Call this before removing state files at a user's request.
 pub(crate) fn expect_state_reset(directory: &Path) -> Result<(), VmError> {
     let path = directory.join(STATE_RESET);
     if directory.exists() {
@@ -66,7 +70,7 @@ pub(crate) fn expect_state_reset(directory: &Path) -> Result<(), VmError> {
     Ok(())
 }
 
-/// Fails if the VM needs one of the `absent` state files, unless they were removed on purpose.
+/// Fails if the VM needs one of the `absent` state files, unless they were removed deliberately.
 pub(crate) fn check_state(directory: &Path, spec: &VmSpec, absent: &[String]) -> Result<(), VolumeError> {
     let settings = spec.settings().unwrap_or_default();
     let needed = state_files::needed(
@@ -83,6 +87,7 @@ pub(crate) fn check_state(directory: &Path, spec: &VmSpec, absent: &[String]) ->
 }
 
 impl VmTask {
+    /// Checks the VM's root disk, firmware state and volumes, and stores the result in `self.presence`.
     pub(super) fn inspect_disks(&mut self, wanted: &Assignment, hypervisor: &dyn Hypervisor) {
         let Some(spec) = &wanted.spec else { return };
         let mut files: BTreeSet<String> = wanted.disks.iter().flat_map(|plan| plan.files.clone()).collect();
@@ -109,14 +114,15 @@ impl VmTask {
             volume_ids: Vec::new(),
         };
         for volume in volumes_of(spec) {
-            // A running guest must stay manageable while shared storage hangs. A volume leaves the trash when it is hot-plugged.
+            // For a running guest, skip non-local volumes, so that hung shared storage cannot block the VM's
+            // task. Also skip a volume that is still in the trash; it is restored when it is hot-plugged.
             let is_in_trash = volume.restore.is_some() && !self.hotplug.has_seen(volume);
             if self.machine.is_some() && (volume.class != "local" || is_in_trash) {
                 continue;
             }
             if let Err(error) = self.node.volumes.check_present(volume) {
                 missing_disks.volume_ids.push(volume.volume_id.clone());
-                // A server of release 42771329 looks for the ID in the message.
+                // Servers of release 42771329 search the message for the volume's id.
                 let id = &volume.volume_id;
                 let message = chain(&error);
                 missing.push(if message.contains(id) {
@@ -143,7 +149,8 @@ impl VmTask {
         };
     }
 
-    /// Brings the state files among `files` up to date. That of a device that is turned off may be missing.
+    /// Updates the state files listed in `files`, and fails if a required one is missing. The file of a
+    /// disabled device may be missing.
     fn inspect_state(
         &self,
         directory: &Path,
@@ -164,7 +171,7 @@ impl VmTask {
         if marker.exists() {
             files.retain(|file| !absent.contains(file));
             if absent.is_empty() && !self.lending.is_active() {
-                // The next inspection tries again.
+                // If this fails, the next inspection retries.
                 let _ = durable::remove_file(&marker);
             }
             return Ok(());
@@ -172,7 +179,8 @@ impl VmTask {
         check_state(directory, spec, &absent)
     }
 
-    /// Keeps a guest off while a disk is missing. There is no back-off, so that it starts as soon as the disk is back.
+    /// Keeps a guest off while a disk is missing. There is no backoff, so that the guest starts as soon as
+    /// the disk is back.
     pub(super) fn wait_for_disks(&mut self, wanted: &Assignment) -> Option<Next> {
         let why = self.presence.check().err()?;
         let state = if self.presence.missing().is_some() {
@@ -180,7 +188,7 @@ impl VmTask {
         } else {
             VmState::Preparing
         };
-        // No guest has the volumes, so a missing one can be detached.
+        // Report that no guest has the volumes open, so that a missing one can be detached.
         self.hotplug.clear(wanted);
         self.report(wanted, state, chain(&why));
         Some(Next::Wait(Instant::now() + RETRY_INTERVAL))

@@ -1,4 +1,5 @@
-//! When a disk may be created, moved or retired, and when it counts as lost. The VM's task is never run.
+//! Tests of when a disk may be created, moved or retired, and when it counts as lost. They call single steps
+//! of the VM's task without running it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -26,7 +27,7 @@ enum Verdict {
     Missing,
 }
 
-/// A task as after a restart of the agent: the control plane has not repeated the assignment.
+/// Creates a VM task as it is after an agent restart, before the control plane has sent the assignment again.
 fn recovered_task(node: &Arc<Node>, assignment: &Assignment) -> VmTask {
     let mailbox = Mailbox {
         id: id(),
@@ -214,7 +215,7 @@ fn moving(generation: u64) -> Assignment {
     }
 }
 
-/// The move has no target, so an attempt ends at once.
+/// Returns whether the task attempts the move. The move has no target, so an attempt fails immediately.
 async fn attempts_move(task: &mut VmTask, assignment: &Assignment) -> bool {
     let hypervisor = task.hypervisor(assignment).unwrap();
     task.inspect_disks(assignment, &*hypervisor);

@@ -1,4 +1,4 @@
-//! What a VM with RBD volumes needs beyond one with files: see [`crate::ceph`] for the protocol.
+//! Extra steps for VMs with RBD volumes. See [`crate::ceph`] for the fencing protocol.
 
 use plasmavmc_client::agent::Assignment;
 use plasmavmc_hypervisor::RunState;
@@ -12,7 +12,8 @@ use crate::volumes::VolumeError;
 const PRELAUNCH: &str = "prelaunch";
 
 impl VmTask {
-    /// QEMU starts a guest with RBD volumes paused. Confirms that this node still holds them, so that the guest is resumed.
+    /// Confirms that this node still owns the RBD volumes of a guest that has just started. QEMU starts such
+    /// a guest paused. Journaling the pause as the agent's own lets the power step resume it.
     pub(super) async fn confirm_rbd_volumes(&mut self, wanted: &Assignment) -> Result<(), VmError> {
         let (Some(ceph), Some(machine)) = (&self.node.volumes.ceph, &mut self.machine) else {
             return Ok(());
@@ -28,7 +29,8 @@ impl VmTask {
         self.save_paused(true)
     }
 
-    /// Fences the source of a live migration. The source has stopped writing already, so this need not delay the guest.
+    /// Fences the source node of a live migration. The source has already stopped writing, so the guest can
+    /// be resumed before this.
     pub(super) async fn take_over_rbd_volumes(&mut self, wanted: &Assignment) -> Result<(), VolumeError> {
         if let Some(ceph) = &self.node.volumes.ceph {
             for volume in volumes_of(wanted.spec.as_ref()) {
@@ -38,7 +40,7 @@ impl VmTask {
         Ok(())
     }
 
-    /// The status reason while the VM's Ceph cluster is down.
+    /// Returns the status reason to report while the Ceph cluster of a running guest is down.
     pub(super) fn ceph_outage(&self, wanted: &Assignment) -> Option<String> {
         let outage = self.node.volumes.ceph.as_ref()?.outage()?;
         let affected = self.machine.is_some() && !volumes_of(wanted.spec.as_ref()).is_empty();

@@ -1,4 +1,4 @@
-//! The VM's part in replication: it runs the schedule while it is here, and takes its replica after a failover.
+//! Starts a VM's replication task, and promotes its replica after a failover.
 
 use hearth_service::tasks::Kind;
 use plasmavmc_client::agent::Assignment;
@@ -11,6 +11,10 @@ use crate::storage::replica::Replica;
 use crate::trash::Disposal;
 
 impl VmTask {
+    /// Promotes the replica if the assignment requests it, and starts the replication task once.
+    ///
+    /// The replica is never promoted under a guest of the current epoch or during a transfer. Any older VM
+    /// directory on this node is moved to the trash first.
     pub(super) async fn settle_replication(
         &mut self,
         wanted: &Assignment,

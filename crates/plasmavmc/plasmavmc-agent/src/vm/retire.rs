@@ -1,4 +1,4 @@
-//! Decides what becomes of the directory of a VM that leaves this node, and restores a VM's disks from the trash.
+//! Retires the directory of a VM that leaves this node, and restores a VM's disks from the trash.
 
 use std::time::Duration;
 
@@ -12,10 +12,12 @@ use crate::journal::Progress;
 use crate::transfer::volumes_of;
 use crate::trash::{self, Disposal, GuestDisk};
 
-/// Unless a user deleted the VM, its directory is destroyed only if the journal shows that a migration left another copy.
+/// Decides whether the VM's directory is destroyed or moved to the trash. Unless a user deleted the VM, it is
+/// destroyed only if the journal shows that a migration left another copy.
 pub(super) fn disposal(wanted: &Assignment, progress: &Progress) -> Disposal {
     let plan = wanted.disks.clone().unwrap_or_default();
-    // The removal of a VM that has moved on names only its hypervisor.
+    // Only a user's deletion has the VM's name. The removal of a VM that has moved to another node specifies
+    // just its hypervisor.
     if wanted.delete && wanted.spec.as_ref().is_some_and(|spec| !spec.name.is_empty()) {
         return Disposal::of_deletion(&plan.trash_item);
     }
@@ -39,7 +41,7 @@ impl VmTask {
             machine.end().await?;
         }
         if let Some(root) = hypervisor.root_file(&self.id) {
-            // This also ends the helper processes, which are found by their directory.
+            // Adopting the VM also ends its helper processes, which are found by their directory.
             match hypervisor.adopt(&self.id).await {
                 Ok(Adopted::Running(mut machine)) => {
                     machine.end().await?;
@@ -58,7 +60,8 @@ impl VmTask {
         Ok(hypervisor.delete(&self.id).await?)
     }
 
-    /// Carries out restores from the trash, and retires what an earlier stay has left in the way of an incoming migration.
+    /// Performs the assigned restores from the trash. Before an incoming migration, instead retires any
+    /// directory left from the VM's earlier time on this node.
     pub(super) async fn settle_trash(
         &mut self,
         wanted: &Assignment,

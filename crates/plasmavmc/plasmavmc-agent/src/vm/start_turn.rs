@@ -1,4 +1,4 @@
-//! A VM's side of the [start order](crate::start_order).
+//! Makes a VM's task follow the node's [start order](crate::start_order).
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -8,11 +8,11 @@ use tokio::time::Instant;
 
 use super::{VmTask, power_generation};
 
-/// How often a waiting VM checks whether its turn has come.
+/// How often a waiting VM checks whether it may start.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 impl VmTask {
-    /// Whether a VM that could start must not do so yet. Reports the reason.
+    /// Returns whether a VM that is ready to start must still wait, and if so reports the reason.
     pub(super) fn must_wait(&mut self, wanted: &Assignment) -> bool {
         let mut cause = StateCause::Other;
         let reason = if self.node.vms.is_going_down() {
@@ -28,7 +28,7 @@ impl VmTask {
         true
     }
 
-    /// Tells the VMs behind this one what its last step has led to.
+    /// Records the outcome of this VM's last step in the start queue, for the VMs that wait for it.
     pub(super) fn update_start_queue(&self, wanted: &Assignment, is_queued: bool) {
         let queue = &self.node.start_queue;
         let now = Instant::now();
@@ -38,7 +38,7 @@ impl VmTask {
         {
             queue.leave(&self.id);
         } else if let Some(machine) = &self.machine {
-            // An adopted guest has already served a part of its delay.
+            // Use the process's start time, because part of an adopted guest's delay has already passed.
             let started =
                 Duration::from_millis(u64::try_from(machine.info().started_at_unix_ms).unwrap_or(0));
             match now.checked_sub((UNIX_EPOCH + started).elapsed().unwrap_or_default()) {

@@ -8,8 +8,8 @@ use super::VmTask;
 use crate::error::VmError;
 
 impl VmTask {
-    /// Measures the volumes that are not known to have their size, and grows them. A failure is reported with the volume and
-    /// tried again at the next poll. Returns whether it has tried any.
+    /// Measures the volumes that may be smaller than assigned, and grows them. A failure is reported with the
+    /// volume and retried at the next poll. Returns whether any volume was processed.
     pub(super) async fn grow_stopped_volumes(&mut self, wanted: &Assignment) -> bool {
         if self.hold.is_some() || self.lending.is_active() || wanted.migrate_out.is_some() {
             return false;
@@ -28,7 +28,8 @@ impl VmTask {
         has_tried
     }
 
-    /// Its size afterwards. `None` if Ceph is down, or if it has no data yet: a start, clone or restore will create that.
+    /// Grows one volume if needed and returns its size. Returns `None` if Ceph is down, or if the volume has
+    /// no data yet because a start, clone or restore will create it.
     async fn grow_stopped_volume(&mut self, volume: &Volume) -> Result<Option<u64>, VmError> {
         let node = self.node.clone();
         let ceph = node.volumes.ceph_for(&volume.class)?;
@@ -37,7 +38,7 @@ impl VmTask {
         }
         node.volumes.check_present(volume)?;
         node.volumes.confirm_copy(volume).await?;
-        // Without a claim or a lock: most volumes need no change.
+        // Read the size without claiming or locking the volume, because most volumes need no change.
         let disk = node.volumes.disk(volume)?;
         let size_bytes = match &disk.rbd {
             Some(image) => image.size().await?,

@@ -8,12 +8,13 @@
 //!     <──────────────────────────────────────── Response    complete and journaled
 //! ```
 //!
-//! If the handshake lists files, the target first responds that it takes them, and they follow. For a stopped VM there is nothing
-//! else but the last response. The active layer of each local disk of a running guest is mirrored over a connection of its own,
-//! opened after the first response with the same handshake.
+//! If the handshake lists files, the target first responds that it accepts them, and the source sends them.
+//! For a stopped VM, only the final response follows. For a running guest, the active layer of each local
+//! disk is mirrored over a separate connection, which the source opens with the same handshake after the
+//! first response.
 //!
-//! The end of the stream is explicit, so a truncated transfer is never taken for a complete one. The target listens only
-//! while it expects a guest.
+//! The end of the stream is explicit, so a truncated transfer is never mistaken for a complete one. The
+//! target listens only while it expects a guest.
 
 use std::io;
 use std::time::Duration;
@@ -46,14 +47,15 @@ pub(crate) struct Handshake {
     pub(crate) vm_id: String,
     /// The epoch of the migration.
     pub(crate) epoch: u64,
-    /// `None` for a stopped VM.
+    /// The hypervisor's description of the running machine; `None` for a stopped VM.
     pub(crate) portrait: Option<Portrait>,
     #[serde(default)]
     pub(crate) files: Option<Manifest>,
-    /// The files of local volumes, which follow those of the VM.
+    /// The files of the local volumes. They are sent after the VM's own files.
     #[serde(default)]
     pub(crate) volumes: Vec<(DiskId, Manifest)>,
-    /// `None` from an older agent, whose guests have no pending changes.
+    /// The configuration that the guest is running with. It is `None` from an older agent, whose guests have
+    /// no pending changes.
     #[serde(default)]
     pub(crate) running: Option<Running>,
     /// The guest has shut itself down, and stays off although the VM is assigned as on.
@@ -64,12 +66,13 @@ pub(crate) struct Handshake {
     pub(crate) usage_history: String,
     /// Number of completed resets.
     pub(crate) resets: u64,
-    /// The gateway MAC address in the guest's ARP cache. The guest would take a minute to learn another.
+    /// The gateway MAC address in the guest's ARP cache. The target keeps it, because the guest would take a
+    /// minute to learn a new one.
     pub(crate) gateway_mac: Option<[u8; 6]>,
 }
 
 impl Handshake {
-    /// The disks that QEMU mirrors.
+    /// Returns the disks that QEMU mirrors. `None` stands for the root disk.
     pub(crate) fn mirrored(&self, has_root_disk: bool) -> Vec<Option<DiskId>> {
         let volumes = self
             .volumes
@@ -80,27 +83,28 @@ impl Handshake {
     }
 }
 
-/// What a migration copies.
+/// The local disks that a migration copies.
 pub(crate) struct LocalDisks {
-    /// The VM's directory.
+    /// The root disk's location in the VM's directory, which is set even if the VM boots from a volume.
     pub(crate) root: Option<LayeredDisk>,
     pub(crate) has_root_disk: bool,
-    /// In the order of the handshake.
+    /// The local volumes, in the same order as in the handshake.
     pub(crate) volumes: Vec<LayeredDisk>,
 }
 
+/// The target's reply to each step, with the features that it supports.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Response {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     refused: Option<String>,
-    /// The target recreates a guest's NoCloud CD-ROM. Older agents do not say so, and their QEMU would reject the guest's state
-    /// only after all of its memory was sent.
+    /// Whether the target recreates a guest's NoCloud CD-ROM. Older agents omit this field, and their QEMU
+    /// would reject the guest's state only after all of its memory had been sent.
     #[serde(default)]
     seed_cdrom: bool,
-    /// Likewise for the guest agent channel.
+    /// Whether the target recreates the guest agent channel. It is checked early for the same reason.
     #[serde(default)]
     guest_agent: bool,
-    /// The target takes the files of the handshake. Older agents ignore them.
+    /// Whether the target accepts the files listed in the handshake. Older agents ignore them.
     #[serde(default)]
     files: bool,
 }
@@ -136,7 +140,8 @@ impl Response {
     }
 }
 
-/// Sends a running guest, which on success is paused on both nodes, or without `machine` the files of a stopped VM.
+/// Sends a running guest or, if `machine` is `None`, the files of a stopped VM. After a successful live
+/// migration, the guest is paused on both nodes.
 pub(crate) async fn send(
     node: &Node,
     mut machine: Option<&mut (dyn Machine + 'static)>,
@@ -193,7 +198,7 @@ pub(crate) async fn send(
     for _ in &mirrored {
         connections.push(greeted().await?);
     }
-    // QEMU names the export that it wants, so any connection serves any disk.
+    // QEMU's request names the export, so any connection can serve any disk.
     let relays = FuturesUnordered::new();
     for mut connection in connections {
         let outlet = &outlet;
@@ -226,7 +231,7 @@ async fn send_files(
     let (mut from, mut to) = split(stream);
     let sent = files.send(root, &mut to, report_progress).await;
     if matches!(sent, Err(MigrationError::Disconnected)) {
-        // The target may have said why, such as a full disk.
+        // The target may have sent the reason before disconnecting, such as a full disk.
         if let Ok(Err(refused @ MigrationError::Refused(_))) =
             timeout(HELLO_LIMIT, read_response(&mut from)).await
         {
@@ -236,16 +241,18 @@ async fn send_files(
     sent
 }
 
-/// Runs the disk copy alongside `work`. If the disk connection breaks, the hypervisor reports it.
+/// Drives the disk `relays` while `work` runs, and returns the result of `work`. A broken relay is not an
+/// error here, because the hypervisor reports it.
 async fn beside<T>(disk: impl Future, work: impl Future<Output = T>) -> T {
     tokio::pin!(work);
     tokio::select! {
-        done = &mut work => return done,
+        output = &mut work => return output,
         _ = disk => {}
     }
     work.await
 }
 
+/// Sends the guest's state, and waits until both the target and the local hypervisor confirm completion.
 async fn send_over(
     node: &Node,
     machine: &mut dyn Machine,
@@ -281,10 +288,10 @@ async fn send_over(
     let heard = read_response(&mut from);
     tokio::pin!(heard);
     tokio::select! {
-        sent = sent => sent?,
+        result = sent => result?,
         // A response before the end of the transfer can only be an error.
-        early = &mut heard => return Err(early.err().unwrap_or(MigrationError::Lost)),
-        broken = telling => return Err(broken),
+        early_response = &mut heard => return Err(early_response.err().unwrap_or(MigrationError::Lost)),
+        error = telling => return Err(error),
     }
     with_timeout(MACHINE_LIMIT, "waiting for the target's confirmation", heard).await?;
     let complete = async {
@@ -302,8 +309,9 @@ async fn send_over(
     with_timeout(HELLO_LIMIT, "completing the transfer", complete).await
 }
 
+/// Copies the guest's state as length-prefixed chunks. An empty chunk marks the end.
 async fn pump(guest: &mut (impl AsyncRead + Unpin), to: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
-    // Send each chunk together with its length.
+    // Buffer the output, so that each chunk is sent together with its length.
     let mut to = BufWriter::with_capacity(2 * CHUNK, to);
     let mut buffer = vec![0; CHUNK];
     loop {
@@ -334,7 +342,7 @@ impl Source {
         .await
     }
 
-    /// Asks for the files of the handshake and stores them.
+    /// Tells the source to send the files of one manifest, and stores them.
     pub(crate) async fn receive_files(
         &mut self,
         files: &Manifest,
@@ -345,7 +353,7 @@ impl Source {
         files.receive(root, image, &mut self.0).await
     }
 
-    /// As [`Self::receive_memory`], while the mirrors' connections are relayed to the machine.
+    /// Like [`Self::receive_memory`], but also relays the disk mirror connections to the machine.
     pub(crate) async fn receive_guest(
         &mut self,
         machine: &mut (impl AsyncWrite + Unpin),

@@ -1,6 +1,8 @@
-//! Applies changes of a VM to its running guest: NICs, metadata, fencing, and growth. The rest waits for the next start.
+//! Applies changes of a VM to its running guest: NICs, metadata, fencing, and added vCPUs, memory or disk
+//! space. All other changes take effect at the next start.
 //!
-//! A change that fails is reported and tried again at every poll. It does not fail the VM, whose guest runs on.
+//! A change that fails is reported and retried at every poll. The guest keeps running, and the VM is not
+//! marked as failed.
 
 use hearth_service::tasks::chain;
 use plasmavmc_client::agent::{Assignment, RunningConfig, VmSpec};
@@ -10,22 +12,22 @@ use super::VmTask;
 use crate::error::VmError;
 use crate::journal::{Progress, Running};
 
-/// How far the running guest is up to date.
+/// Tracks which changes have been applied to the running guest.
 #[derive(Debug, Default)]
 pub(super) struct LiveChanges {
-    /// The generation whose changes were applied, and to which process.
+    /// The last generation that was fully applied, and the pid of the guest that it was applied to.
     applied: Option<(u64, u32)>,
     error: String,
 }
 
 pub(super) fn hotplug_limits(spec: &VmSpec, accelerator: AcceleratorKind) -> HotplugLimits {
-    // Only QEMU's q35 has the devices for it.
+    // Only QEMU's q35 machine supports hotplug.
     if !matches!(spec.hypervisor.as_str(), "" | "kvm") {
         return HotplugLimits::default();
     }
     let settings = spec.settings().unwrap_or_default();
     let max_memory_mib = settings.max_memory_bytes.map(|bytes| bytes >> 20);
-    // Room for more vCPUs slows an emulated guest down, so it gets that only on request.
+    // Reserving slots for more vCPUs slows an emulated guest down, so under TCG that is done only on request.
     let default_max_vcpus = (accelerator == AcceleratorKind::Tcg).then_some(spec.vcpus);
     HotplugLimits::new(
         spec.vcpus,
@@ -90,7 +92,8 @@ impl VmTask {
         Ok(())
     }
 
-    /// The guard reads the machine's record, so that is written before the control plane hears of it.
+    /// Updates whether the guest may be failed over. The fencing agent reads this from the machine's record,
+    /// so the record is written before the change is reported to the control plane.
     fn update_fencing(&mut self, spec: &VmSpec, running: &mut Running) -> Result<(), VmError> {
         let Some(machine) = self.machine.as_mut() else {
             return Ok(());

@@ -1,5 +1,5 @@
-//! Named directory pools. A pool's volumes are in `PATH/NODE/NAME`, so two pools or nodes that are given the same path never take
-//! each other's copy of a volume for their own.
+//! Named directory pools. A pool stores its volumes in `PATH/NODE/NAME`, so two pools or nodes that are
+//! configured with the same path never mistake each other's copy of a volume for their own.
 
 use std::path::PathBuf;
 
@@ -9,11 +9,12 @@ use plasmavmc_client::storage::DEFAULT_POOL;
 
 use super::{VolumeError, Volumes};
 
-/// Tells a pool from its empty mount point.
+/// Marker file that distinguishes a mounted pool from its empty mount point.
 pub(crate) const MARK: &str = ".hearth-pool";
 
 impl Volumes {
-    /// The directory of the volumes of a class, or of one of its pools, if that is mounted.
+    /// Returns the volume directory of a storage class or, if `pool` is not empty, of that pool. Fails if it
+    /// is not mounted.
     pub(crate) fn pool_root(&self, class: &str, pool: &str) -> Result<PathBuf, VolumeError> {
         match self.pools.get(pool) {
             _ if pool.is_empty() => self.root(class),
@@ -40,7 +41,7 @@ impl Volumes {
             .map(|(pool, path)| path.join(&self.node).join(pool))
     }
 
-    /// The default pool, then the named ones.
+    /// Returns the usage of the default pool, followed by that of the named pools.
     pub(crate) fn pool_usage(&self) -> Vec<PoolUsage> {
         let named = self.pools.iter().map(|(name, path)| {
             (

@@ -1,6 +1,7 @@
 //! Creates and copies volumes of the class `rbd`.
 //!
-//! Such a volume has a directory on each node that uses it, like any other, but only for the lock and for temporary files.
+//! Like any other volume, an RBD volume has a directory on each node that uses it, but the directory holds
+//! only the lock and temporary files.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -13,13 +14,13 @@ use plasmavmc_hypervisor::kvm::volume_file;
 use super::{Copying, LOCK, Ready, VolumeError, Volumes};
 use crate::ceph::{CLASS, Ceph, CephError};
 
-/// The snapshot of the source from which `copy` is made.
+/// Returns the name of the source's snapshot from which `copy` is created.
 fn copy_snapshot(copy: &Volume) -> String {
     format!("copy-{}", copy.volume_id)
 }
 
 impl Volumes {
-    /// `None` for the classes that are files.
+    /// Returns the Ceph client for the `rbd` class, or `None` for the file-based classes.
     pub(crate) fn ceph_for(&self, class: &str) -> Result<Option<&Ceph>, VolumeError> {
         match &self.ceph {
             _ if class != CLASS => Ok(None),
@@ -38,7 +39,7 @@ impl Volumes {
         let image = ceph.image(&volume.volume_id)?;
         let size_bytes = match image.size().await? {
             Some(size_bytes) => size_bytes,
-            // An empty replacement would look like lost data.
+            // Never recreate a missing image: an empty replacement would hide that the data is gone.
             None if volume.exists => return Err(CephError::Missing(image.spec()).into()),
             None => {
                 image.create(volume.size_bytes, contents, volume.epoch).await?;
@@ -58,8 +59,8 @@ impl Volumes {
         })
     }
 
-    /// Copies a volume if that needs no help from the source's VM: a clone within Ceph, an export from it, or a copy that is
-    /// complete already. Otherwise returns `false`.
+    /// Copies a volume without involving the source's VM, and returns whether that was possible. It is
+    /// possible for a clone within Ceph, an export from Ceph, and a copy that is already complete.
     pub(crate) async fn copy_rbd(&self, volume: &Volume, copying: &Copying) -> Result<bool, VolumeError> {
         let target = self.disk(volume)?.rbd;
         let exists = match &target {
@@ -86,7 +87,7 @@ impl Volumes {
         Ok(true)
     }
 
-    /// Makes the file `copying.part` the contents of the new volume.
+    /// Installs the file `copying.part` as the contents of the new volume.
     pub(crate) async fn finish_copy(&self, volume: &Volume, copying: &Copying) -> Result<(), VolumeError> {
         let Some(target) = self.disk(volume)?.rbd else {
             return Ok(volume_file::put(&copying.part, &copying.file)?);
@@ -110,7 +111,8 @@ impl Volumes {
 
     /// Removes the directories of volumes that another node has deleted.
     pub(crate) async fn prune_rbd(&self, ceph: &Ceph) -> Result<(), VolumeError> {
-        // Listed first: each of these is then either locked, or has had its owner record written.
+        // List the directories before reading the owners. Each listed volume is then either still locked or
+        // already has its owner record, so a volume that is being created is not pruned.
         let directories: Vec<_> = fs::read_dir(self.root(CLASS)?)
             .into_iter()
             .flatten()

@@ -10,7 +10,7 @@ use super::{DISK, VolumeError, Volumes};
 use crate::trash::{self, Disposal, GuestDisk};
 
 impl Volumes {
-    /// Where a volume's data is. `file` is its path according to [`Self::disk`].
+    /// Returns the location of a volume's data. `file` is the volume's path according to [`Self::disk`].
     pub(crate) fn guest_disk<'a>(
         &'a self,
         volume: &'a Volume,
@@ -22,7 +22,7 @@ impl Volumes {
         })
     }
 
-    /// Retires a deleted volume. Harmless when nothing is there.
+    /// Retires a deleted volume. Succeeds if the volume has no data on this node.
     pub(crate) async fn remove(&self, volume: &Volume) -> Result<(), VolumeError> {
         self.remove_copy_snapshot(volume).await?;
         self.restore(volume, None).await?;
@@ -38,7 +38,8 @@ impl Volumes {
             return Ok(());
         }
         let _claimed = match self.claim_directory(volume).await {
-            // The epoch was accepted but cannot be recorded. A deletion must be able to free a full disk.
+            // The epoch was accepted but cannot be recorded. Continue without the claim, because deleting a
+            // volume must work on a full file system.
             Err(VolumeError::Io {
                 action: "write",
                 source,
@@ -51,14 +52,16 @@ impl Volumes {
         trash::retire(disk, disposal).await?;
         self.fail_points.reach("agent.volume.removing").await;
         if let GuestDisk::Rbd(ceph, _) = disk {
-            // Last, so that a stale holder is refused for as long as there is data.
+            // Release the owner record last, so that stale owners are rejected for as long as any data
+            // exists.
             ceph.release(volume).await?;
             std::fs::remove_dir_all(directory).map_err(VolumeError::io("remove", directory))?;
         }
         Ok(())
     }
 
-    /// Carries out a pending restore from the trash, and returns whether there was one. No guest may have the volume open.
+    /// Performs a pending restore from the trash, and returns whether there was one. No guest may have the
+    /// volume open.
     pub(crate) async fn restore(&self, volume: &Volume, vm: Option<&MachineId>) -> Result<bool, VolumeError> {
         let Some(source) = &volume.restore else {
             return Ok(false);
@@ -72,12 +75,13 @@ impl Volumes {
         expect_closed(&claimed.folder).await?;
         Box::pin(trash::restore(disk, source, vm)).await?;
         drop(claimed);
-        // The owner record has left with the old directory.
+        // Claim the volume again, because the owner record was moved away with the old directory.
         self.claim_directory(volume).await.map(|_| true)
     }
 }
 
-/// `qemu-img` is refused while a QEMU has the file open. A damaged file is no obstacle.
+/// Fails if a QEMU process has the disk open, which `qemu-img` detects through the image lock. Other errors,
+/// such as a damaged file, are ignored.
 async fn expect_closed(directory: &Path) -> Result<(), VolumeError> {
     match volume_file::size(&directory.join(DISK)).await {
         Err(error) if error.to_string().contains("Is another process using the image") => Err(error.into()),

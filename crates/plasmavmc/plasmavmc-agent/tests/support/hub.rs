@@ -1,4 +1,4 @@
-//! A control plane for tests: it assigns what the test says and shows what the agent reports.
+//! A mock control plane that sends the test's assignments to the agent and records the agent's reports.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -21,7 +21,7 @@ use tokio::sync::{Notify, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-/// A guest under TCG on a machine that builds other things at the same time.
+/// Long enough for a guest under TCG on a host that is running builds at the same time.
 const LIMIT: Duration = Duration::from_secs(120);
 
 #[derive(Default)]
@@ -48,16 +48,16 @@ pub(crate) struct TestHub {
     consoles: mpsc::Sender<ConsoleEnds>,
 }
 
-/// What a viewer's stream brings, and where its key strokes go.
+/// A console's output stream from the agent, and the sender for its input.
 type ConsoleEnds = (
     Streaming<ConsoleChunk>,
     mpsc::Sender<Result<ConsoleChunk, Status>>,
 );
 
-/// The test's end of consoles.
+/// Yields the consoles that the agent attaches.
 pub(crate) type Consoles = mpsc::Receiver<ConsoleEnds>;
 
-/// Certificate files of an identity, made by the test's own authority.
+/// Issues a certificate for the identity `path` from the test's CA, and writes its files to `dir`.
 pub(crate) fn certificate(authority: &Authority, dir: &Path, path: &str) -> TlsConfig {
     let request = LeafRequest {
         trust_domain: "hearth.internal".to_owned(),
@@ -132,7 +132,7 @@ impl TestHub {
         state.history.clear();
     }
 
-    /// Waits until `found` finds something in what the agent has said.
+    /// Waits until `extract` returns a value from the agent's reports.
     async fn wait<T>(&self, what: &str, mut found: impl FnMut(&State) -> Option<T>) -> T {
         let waiting = async {
             loop {
@@ -223,7 +223,7 @@ impl State {
             agent_message::Kind::Hello(hello) => self.status = hello.status,
             agent_message::Kind::Inventory(inventory) => {
                 self.inventories.push(inventory.clone());
-                inventory.vms.into_iter().for_each(|o| self.note(o));
+                inventory.vms.into_iter().for_each(|vm| self.note(vm));
             }
             agent_message::Kind::Observed(observed) => self.note(observed),
             agent_message::Kind::Status(status) => self.status = Some(status),
@@ -283,7 +283,7 @@ impl AgentHub for TestHub {
                 }
             }
         });
-        set.detach_all(); // ends with its stream
+        set.detach_all(); // The task ends when its stream closes.
         Ok(Response::new(ReceiverStream::new(stream)))
     }
 
@@ -320,7 +320,7 @@ impl AgentHub for TestHub {
                 }
             }
         });
-        set.detach_all(); // ends with its stream
+        set.detach_all(); // The task ends when its stream closes.
         Ok(Response::new(ReceiverStream::new(stream)))
     }
 }

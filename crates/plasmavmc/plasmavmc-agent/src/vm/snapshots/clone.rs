@@ -1,5 +1,5 @@
-//! Linked clones. The clone's task claims its empty disks and asks the source's task to fill them, because only that task
-//! knows when the source's layers are at rest.
+//! Linked clones. The clone's task claims its empty disks and asks the source VM's task to fill them, because
+//! only that task knows when the source's layers are not being modified.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -15,20 +15,22 @@ use crate::command::Command;
 use crate::error::VmError;
 use crate::vm::VmTask;
 
-/// What a clone's task asks of its source's task.
+/// A request from a clone's task to the source VM's task.
 #[derive(Debug)]
 pub(crate) struct CloneRequest {
-    /// The clone's id, which also names a capture of the source's present state.
+    /// The clone's id. If `snapshot` is `None`, it also names a temporary capture of the source's current
+    /// state.
     id: DiskId,
     snapshot: Option<DiskId>,
-    /// The source's volumes, in the order of `disks` after the boot disk.
+    /// The source's volumes, in the same order as the entries of `disks` that follow the boot disk.
     source_volumes: Vec<String>,
     disks: Vec<Storage>,
     vm_dir: PathBuf,
 }
 
 impl VmTask {
-    /// On the clone's side.
+    /// Runs in the clone's task: claims the new disks and has the source VM's task fill them. Does nothing if
+    /// the clone is already complete.
     pub(super) async fn receive_clone(
         &mut self,
         wanted: &Assignment,
@@ -63,7 +65,7 @@ impl VmTask {
         disks.mark_applied(self.id.as_str())
     }
 
-    /// On the source's side.
+    /// Runs in the source VM's task: fills the clone's disks and sends the result.
     pub(in crate::vm) async fn give_clone(
         &mut self,
         request: &CloneRequest,
@@ -73,7 +75,7 @@ impl VmTask {
         if result.is_err() {
             self.yield_disks().await;
         }
-        // The requester may have gone away.
+        // The clone's task may no longer be waiting.
         let _ = done.send(result.map_err(|error| chain(&error)));
     }
 
@@ -94,7 +96,7 @@ impl VmTask {
         self.inspect_disks(&wanted, &*self.hypervisor(&wanted)?);
         self.create_missing_disks(spec, &request.source_volumes).await?;
         let disks = self.claim_disks(spec, &request.source_volumes).await?;
-        let linked = async {
+        let linking = async {
             let capture = match &request.snapshot {
                 Some(id) => disks
                     .find(id)
@@ -105,13 +107,14 @@ impl VmTask {
                     self.capture(&disks, &request.id).await?.0
                 }
             };
-            // The clone's task no longer holds its disks.
+            // If the clone's task has stopped waiting, it has released its claims, so its disks must not be
+            // written.
             if done.is_closed() {
                 return busy("the request timed out");
             }
             link(&disks, &capture, request).await
         };
-        let linked = linked.await;
+        let linked = linking.await;
         linked.and(disks.delete(&request.id).await)
     }
 }
@@ -121,7 +124,8 @@ async fn link(source: &DiskSet, capture: &Capture, clone: &CloneRequest) -> Resu
         match (from, layer, to) {
             (Storage::File(from), Some(layer), Storage::File(to)) => to.clone_from(from, layer).await?,
             (Storage::Rbd(from, _), _, Storage::Rbd(to, volume)) => {
-                // An interrupted attempt has cloned another point in time.
+                // Remove the image of an interrupted attempt, which was cloned from a different point in
+                // time.
                 to.remove(volume.epoch).await?;
                 to.create_clone(from, capture.id.as_str(), volume.epoch).await?;
             }

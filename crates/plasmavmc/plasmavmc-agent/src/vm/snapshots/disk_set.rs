@@ -1,4 +1,4 @@
-//! The disks of a VM as one unit, whether they are layered files or RBD images.
+//! Snapshot operations on all disks of a VM at once, whether they are layered files or RBD images.
 
 use std::fs;
 use std::io;
@@ -17,9 +17,9 @@ use crate::node::Node;
 use crate::vm::VmTask;
 use crate::volumes::{Claimed, check_layers};
 
-/// Holds the id of the last rollback or clone that was completed.
+/// File that holds the id of the last completed rollback or clone.
 const APPLIED: &str = "applied";
-/// Begins the name of a firmware state file in a snapshot's directory.
+/// Prefix of the names of firmware state files in a snapshot's directory.
 const STATE_PREFIX: &str = "state-";
 
 #[derive(Debug, Clone)]
@@ -32,7 +32,8 @@ pub(super) enum Storage {
 #[derive(Debug)]
 pub(super) struct DiskSet {
     pub(super) disks: Vec<Storage>,
-    /// Keeps what belongs to the VM as a whole. It is the boot disk if that is a file, so that it follows a shared one.
+    /// The disk whose directory stores per-VM data, such as saved firmware state. It is the boot disk if that
+    /// is a file, so that the data stays with a boot volume on shared storage.
     home: LayeredDisk,
     pub(super) vm_dir: PathBuf,
     _claims: Vec<Claimed>,
@@ -56,7 +57,7 @@ fn unsupported() -> VmError {
     VmError::Spec("this hypervisor does not support snapshots".to_owned())
 }
 
-/// The boot volume, if there is one, and then the volumes with these ids.
+/// Returns the boot volume, if there is one, followed by the volumes with these ids.
 fn select<'a>(spec: &'a VmSpec, ids: &[String]) -> Result<Vec<&'a Volume>, VmError> {
     let find = |id: &String| {
         let found = spec.volumes.iter().find(|volume| volume.volume_id == *id);
@@ -69,7 +70,7 @@ fn select<'a>(spec: &'a VmSpec, ids: &[String]) -> Result<Vec<&'a Volume>, VmErr
         .collect()
 }
 
-/// Where a volume's data is. Nothing is claimed.
+/// Returns the location of a volume's data, without claiming the volume.
 pub(super) fn storage(node: &Node, volume: &Volume) -> Result<Storage, VmError> {
     let disk = node.volumes.disk(volume)?;
     Ok(match disk.rbd {
@@ -108,7 +109,8 @@ impl VmTask {
         })
     }
 
-    /// Disks are created at the first start, which a snapshot or clone may precede.
+    /// Creates the disks that do not exist yet. Disks are normally created at the first start, but a snapshot
+    /// or clone can come before that.
     pub(super) async fn create_missing_disks(
         &self,
         spec: &VmSpec,
@@ -152,7 +154,8 @@ impl DiskSet {
         Ok(())
     }
 
-    /// Freezes every disk. `machine` is the guest, which must be paused if there are RBD images.
+    /// Freezes the contents of every disk and saves the firmware state. `machine` is the running guest, which
+    /// must be paused if there are RBD images.
     pub(super) async fn capture(
         &self,
         id: &DiskId,
@@ -167,7 +170,7 @@ impl DiskSet {
         }
         let mut live = Vec::new();
         if let Some(machine) = machine {
-            // A volume that was attached a moment ago is not open yet.
+            // A volume that has only just been attached may not be open in the guest yet.
             let plugged = machine.disks().await?;
             let is_open = |id: &DiskId| plugged.iter().any(|disk| disk.id == *id);
             let open = self
@@ -193,7 +196,7 @@ impl DiskSet {
         })
     }
 
-    /// Makes a capture a snapshot.
+    /// Turns a capture into a snapshot by pinning its layers, which protects them from being merged.
     pub(super) fn pin(&self, capture: &Capture, vm: &MachineId) -> Result<(), VmError> {
         for (file, layer) in self.files().zip(capture.layers.iter().flatten()) {
             file.pin(&capture.id, &Pin::new(layer.clone(), vm.clone()))?;
@@ -201,7 +204,7 @@ impl DiskSet {
         Ok(())
     }
 
-    /// A snapshot, if every disk has it.
+    /// Looks up a snapshot. Returns `None` unless every disk has it.
     pub(super) async fn find(&self, id: &DiskId) -> Result<Option<Capture>, VmError> {
         let mut layers = Vec::new();
         for disk in &self.disks {
@@ -224,7 +227,7 @@ impl DiskSet {
         }))
     }
 
-    /// Removes whatever exists of a snapshot or capture.
+    /// Removes a snapshot or capture, even if it is incomplete.
     pub(super) async fn delete(&self, id: &DiskId) -> Result<(), VmError> {
         for disk in &self.disks {
             match disk {
@@ -235,7 +238,7 @@ impl DiskSet {
         Ok(self.home.unpin(id)?)
     }
 
-    /// Returns the disks of a stopped VM to a snapshot. May be repeated until the guest starts.
+    /// Rolls the disks of a stopped VM back to a snapshot. It is safe to repeat until the guest starts.
     pub(super) async fn roll_back(&self, capture: &Capture, node: &Node) -> Result<(), VmError> {
         for (disk, layer) in self.disks.iter().zip(&capture.layers) {
             match (disk, layer) {
@@ -255,7 +258,7 @@ impl DiskSet {
         self.restore_state(&capture.id, &self.vm_dir)
     }
 
-    /// Replaces the firmware state in `vm_dir` by that of a capture.
+    /// Replaces the firmware state in `vm_dir` with that of a capture.
     pub(super) fn restore_state(&self, id: &DiskId, vm_dir: &Path) -> Result<(), VmError> {
         crate::vm::expect_state_reset(vm_dir)?;
         state_files::clear(vm_dir)?;
@@ -270,7 +273,8 @@ impl DiskSet {
         Ok(())
     }
 
-    /// Whether the rollback or clone with this id is complete. The guest may have written since, so it must not be repeated.
+    /// Returns whether the rollback or clone with this id is complete. It must not be repeated then, because
+    /// the guest may have written data since.
     pub(super) fn has_applied(&self, id: &str) -> Result<bool, VmError> {
         let path = self.home.dir().join(APPLIED);
         match fs::read(&path) {
@@ -286,7 +290,7 @@ impl DiskSet {
         durable::write(&path, id.as_bytes(), 0o600).map_err(io_error("write", &path))
     }
 
-    /// Merges the layers of all disks but the boot disk, which no guest has open.
+    /// Merges the layers of all disks except the boot disk. No guest may have them open.
     pub(super) async fn compact_data_volumes(&self) -> Result<(), VmError> {
         for file in self.files().filter(|file| **file != self.home) {
             while let Some(step) = file.tree()?.next_step() {

@@ -1,4 +1,4 @@
-//! Snapshots of a VM: creates, deletes and rolls back as the assignment says.
+//! Creates, deletes and rolls back to a VM's snapshots according to its assignment.
 //!
 //! ```text
 //!   create:    freeze the guest ─> copy firmware state ─> freeze all disks at once ─> thaw ─> pin each disk's layer
@@ -29,17 +29,24 @@ pub(crate) use clone::CloneRequest;
 use disk_set::{Capture, DiskSet};
 use reclaim::Reclaim;
 
-/// What the task knows of the VM's snapshots in the current epoch.
+/// The outcome of a finished rollback.
+#[derive(Debug, Default)]
+struct FinishedRollback {
+    id: String,
+    /// The reason that the rollback was refused; empty if it succeeded.
+    error: String,
+}
+
+/// The state of the VM's snapshots in the current epoch.
 #[derive(Debug, Default)]
 pub(super) struct Snapshots {
     epoch: u64,
     seen: BTreeMap<String, SnapshotSeen>,
-    /// Those of `seen` that failed because their data is not on the disks.
+    /// The snapshots in `seen` that failed because their data is not on the disks.
     lost: BTreeSet<String>,
-    /// Unpinned, and reported as deleted once their space has been reclaimed.
+    /// Snapshots that have been unpinned. They are reported as deleted once their space has been reclaimed.
     unpinned: Vec<String>,
-    /// The id of the rollback that has ended, and why it was refused.
-    rolled_back: (String, String),
+    rolled_back: FinishedRollback,
     cloned: bool,
     reclaim: Reclaim,
 }
@@ -50,8 +57,8 @@ impl Snapshots {
         let seen = plan.snapshots.iter().filter_map(|spec| self.seen.get(&spec.id));
         let report = SnapshotReport {
             snapshots: seen.cloned().collect(),
-            rollback_id: self.rolled_back.0.clone(),
-            rollback_error: self.rolled_back.1.clone(),
+            rollback_id: self.rolled_back.id.clone(),
+            rollback_error: self.rolled_back.error.clone(),
             cloned: self.cloned,
         };
         Some(if self.epoch == wanted.epoch {
@@ -61,16 +68,17 @@ impl Snapshots {
         })
     }
 
-    /// Whether the disks are not yet those of the assignment.
+    /// Returns whether an assigned clone or rollback has yet to replace the disks.
     pub(super) fn replaces_disks(&self, wanted: &Assignment) -> bool {
         wanted.snapshots.as_ref().is_some_and(|plan| {
             let rollback = plan.rollback.as_ref();
             (plan.clone_source.is_some() && !self.cloned)
-                || rollback.is_some_and(|next| next.id != self.rolled_back.0)
+                || rollback.is_some_and(|next| next.id != self.rolled_back.id)
         })
     }
 
-    /// The disks have changed, so each snapshot is looked up again.
+    /// Forgets the ready and lost snapshots, so that they are looked up again. Call this when the disks have
+    /// changed.
     pub(super) fn recheck(&mut self) {
         let lost = std::mem::take(&mut self.lost);
         self.seen
@@ -114,7 +122,8 @@ fn find_snapshot<'a>(wanted: &'a Assignment, id: &str) -> Option<&'a SnapshotSpe
 const MISSING: &str = "its data is not on the VM's disks, which were recreated or restored since";
 
 impl VmTask {
-    /// Does what the assignment asks of the disks. Runs before the guest is started or reported on.
+    /// Performs the assigned clone, rollback and snapshot operations. Runs before the guest is started or its
+    /// state is reported.
     pub(super) async fn advance_snapshots(&mut self, wanted: &Assignment) -> Result<Option<Next>, VmError> {
         let Some(spec) = &wanted.spec else { return Ok(None) };
         if self.snapshots.epoch != wanted.epoch {
@@ -124,7 +133,8 @@ impl VmTask {
                 ..Snapshots::default()
             };
         }
-        // A transfer reads the disks; a rollback has ended it by now.
+        // Leave the disks alone while a transfer or migration uses them. If a rollback is assigned, it has
+        // already revoked the transfer's lease.
         if self.lending.is_active() || wanted.migrate_in.is_some() || wanted.migrate_out.is_some() {
             return Ok(None);
         }
@@ -135,13 +145,13 @@ impl VmTask {
         if let Some(source) = plan.clone_source.as_ref().filter(|_| !self.snapshots.cloned) {
             self.receive_clone(wanted, spec, source).await?;
             self.snapshots.cloned = true;
-            // The new disks are inspected before they are reported.
+            // Run another step, so that the new disks are inspected before they are reported.
             return Ok(Some(Next::Again));
         }
         if let Some(rollback) = plan
             .rollback
             .as_ref()
-            .filter(|next| next.id != self.snapshots.rolled_back.0)
+            .filter(|next| next.id != self.snapshots.rolled_back.id)
             && let Some(next) = self.roll_back(wanted, spec, rollback).await?
         {
             return Ok(Some(next));
@@ -152,7 +162,8 @@ impl VmTask {
             if let Err(error) = self.advance_snapshot(spec, snapshot).await {
                 let error = chain(&error);
                 tracing::warn!(vm = %self.id, snapshot = snapshot.name, error, "a snapshot step failed");
-                // A snapshot taken at some later time would not be the one that was asked for.
+                // A failed creation is not retried, because it would capture a later point in time than the
+                // one requested.
                 let status = match snapshot.goal() {
                     SnapshotGoal::Create => SnapshotStatus::Failed,
                     SnapshotGoal::Keep | SnapshotGoal::Delete => SnapshotStatus::Pending,
@@ -161,7 +172,7 @@ impl VmTask {
                 self.stop_reclaiming(Duration::ZERO).await?;
             }
         }
-        // The layers below a missing one would look unused.
+        // Do not reclaim while a layer is missing, because the layers below it would appear unused.
         if self.presence.missing().is_some() || !self.reclaim(wanted, spec).await {
             for id in std::mem::take(&mut self.snapshots.unpinned) {
                 self.snapshots
@@ -190,7 +201,8 @@ impl VmTask {
             self.create_missing_disks(spec, &snapshot.volume_ids).await?;
         }
         let mut volume_ids = snapshot.volume_ids.clone();
-        // A lost volume can be detached only once its snapshots are deleted.
+        // Skip lost volumes when deleting. Such a volume can be detached only after its snapshots are
+        // deleted.
         for volume in spec
             .volumes
             .iter()
@@ -223,15 +235,16 @@ impl VmTask {
         Ok(())
     }
 
-    /// Captures all disks and the firmware state at one point in time, and tells whether the file systems are consistent.
+    /// Captures all disks and the firmware state at one point in time. Also returns whether the guest's file
+    /// systems are consistent.
     async fn capture(&mut self, disks: &DiskSet, id: &DiskId) -> Result<(Capture, bool), VmError> {
-        // Before the guest is frozen, so that little is left to write while it waits.
+        // Flush before freezing the guest, so that little remains to be written while it is frozen.
         disks.flush().await?;
         let freeze = self.freeze_guest().await;
         let Some(machine) = self.machine.as_mut() else {
             return Ok((disks.capture(id, None).await?, true));
         };
-        // One QMP transaction covers only files.
+        // A QMP transaction covers only file-backed disks, so the guest must be paused to include RBD images.
         if disks.has_rbd() && machine.status().await? == RunState::Running {
             self.save_paused(true)?;
             if let Some(machine) = self.machine.as_mut() {
@@ -249,7 +262,8 @@ impl VmTask {
         Ok((capture?, consistent))
     }
 
-    /// An error keeps the guest off until all disks have been rolled back.
+    /// Rolls the disks back to a snapshot, stopping the guest first. After an error, the guest stays off
+    /// until all disks have been rolled back.
     async fn roll_back(
         &mut self,
         wanted: &Assignment,
@@ -260,7 +274,10 @@ impl VmTask {
         let volumes = snapshot.map_or(&[][..], |snapshot| &snapshot.volume_ids);
         let disks = match self.claim_disks(spec, volumes).await {
             Err(VmError::Volume(error)) if error.is_lost() => {
-                self.snapshots.rolled_back = (rollback.id.clone(), chain(&error));
+                self.snapshots.rolled_back = FinishedRollback {
+                    id: rollback.id.clone(),
+                    error: chain(&error),
+                };
                 return Ok(None);
             }
             disks => disks?,
@@ -273,7 +290,8 @@ impl VmTask {
                     refusal = format!("cannot roll back to the snapshot: {why}");
                 }
                 Some(_) if self.machine.is_some() => {
-                    // What a shutdown would write is about to be discarded.
+                    // Kill the guest without a clean shutdown, since anything that it wrote would be
+                    // discarded.
                     let now = Instant::now();
                     self.stopping = Some(Stopping {
                         deadline: now,
@@ -289,11 +307,14 @@ impl VmTask {
                 }
             }
         }
-        self.snapshots.rolled_back = (rollback.id.clone(), refusal);
+        self.snapshots.rolled_back = FinishedRollback {
+            id: rollback.id.clone(),
+            error: refusal,
+        };
         Ok(None)
     }
 
-    /// Frees what the snapshots of a deleted VM hold on volumes, which outlive it.
+    /// Deletes the snapshots of a deleted VM from its volumes, which outlive the VM.
     pub(super) async fn release_snapshots(&mut self, wanted: &Assignment) {
         let (Some(spec), Some(plan)) = (&wanted.spec, &wanted.snapshots) else {
             return;
@@ -343,13 +364,13 @@ mod tests {
             ..SnapshotPlan::default()
         });
         let mut snapshots = Snapshots::default();
-        snapshots.rolled_back.0 = "first".to_owned();
+        snapshots.rolled_back.id = "first".to_owned();
         assert!(!snapshots.replaces_disks(&with_plan(SnapshotPlan::default())));
         assert!(snapshots.replaces_disks(&clone));
         assert!(snapshots.replaces_disks(&rollback));
 
         snapshots.cloned = true;
-        snapshots.rolled_back.0 = "second".to_owned();
+        snapshots.rolled_back.id = "second".to_owned();
         assert!(!snapshots.replaces_disks(&clone));
         assert!(!snapshots.replaces_disks(&rollback));
     }

@@ -1,6 +1,6 @@
 //! Frees and merges the layers that no snapshot needs, in the background, one step at a time.
 //!
-//! A merge may take hours, so it gives way to anything else that is asked of the VM and starts again afterwards.
+//! A merge can take hours, so any other operation on the VM cancels it, and it is restarted afterwards.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -19,21 +19,24 @@ use crate::error::VmError;
 use crate::trash;
 use crate::vm::{VmTask, power_generation};
 
-/// How often the layers are examined. Nothing tells a VM that its clone or source was deleted.
+/// How often the layers are examined. Polling is needed because a VM is not notified when its clone or its
+/// source is deleted.
 const INTERVAL: Duration = Duration::from_secs(30);
 const MERGE_POLL: Duration = Duration::from_millis(100);
 
+/// The state of a VM's background layer merging.
 #[derive(Debug, Default)]
 pub(super) struct Reclaim {
     merge: Option<Merge>,
-    /// QEMU is known to have no merge or half-made snapshot other than `merge`.
+    /// Whether QEMU is known to have no unfinished snapshot, and no merge other than `merge`.
     settled: bool,
     /// The epoch and generation of the last assignment.
     assignment: (u64, u64),
     not_before: Option<Instant>,
-    /// The directory of the disk that is being worked on.
+    /// The directory of the disk that is being reclaimed.
     disk: Option<PathBuf>,
-    /// The disks that have failed in this round. They do not hold up the others.
+    /// The directories of the disks that failed in this round. They are skipped so that they do not block the
+    /// others.
     failed: Vec<PathBuf>,
 }
 
@@ -52,7 +55,7 @@ impl Snapshots {
         self.reclaim.merge.is_some()
     }
 
-    /// `until`, or earlier while a merge needs polling.
+    /// Returns when the VM's task must wake up: at `until`, or earlier if a merge needs polling.
     pub(in crate::vm) fn wake_at(&self, until: Instant) -> Instant {
         match self.reclaim.merge {
             Some(_) => until.min(Instant::now() + MERGE_POLL),
@@ -62,8 +65,8 @@ impl Snapshots {
 }
 
 impl VmTask {
-    /// Ends a merge if the assignment has changed, and what an earlier agent process left in QEMU. Runs before any step that
-    /// touches the disks.
+    /// Cancels the merge if the assignment has changed, and cleans up jobs that an earlier agent process left
+    /// in QEMU. Runs before any step that touches the disks.
     pub(in crate::vm) async fn settle_layers(&mut self, wanted: &Assignment) -> Result<(), VmError> {
         let reclaim = &mut self.snapshots.reclaim;
         let assignment = (wanted.epoch, wanted.generation);
@@ -73,7 +76,8 @@ impl VmTask {
         let Err(error) = self.stop_reclaiming(Duration::ZERO).await else {
             return Ok(());
         };
-        // A guest that is dead or is to be stopped must not wait for its monitor.
+        // Ignore the error if the guest has exited or is to be stopped, so that an unresponsive monitor
+        // cannot block the stop.
         let state = match self.machine.as_mut() {
             Some(machine) => machine.status().await.ok(),
             None => None,
@@ -82,14 +86,15 @@ impl VmTask {
         if ends { Ok(()) } else { Err(error) }
     }
 
-    /// Ends a merge, and starts no other for the time of `pause`.
+    /// Cancels the running merge, if any, and delays the next one by `pause`.
     pub(in crate::vm) async fn stop_reclaiming(&mut self, pause: Duration) -> Result<(), VmError> {
         let reclaim = &mut self.snapshots.reclaim;
         reclaim.not_before = Some(Instant::now() + pause);
         reclaim.failed.clear();
         if let Some(Merge::Offline { cancel, result }) = reclaim.merge.take() {
             drop(cancel);
-            // Whatever its outcome, the next step is chosen from the files.
+            // Wait for the task to end. Its result is irrelevant, because the next step is derived from the
+            // files.
             let _ = result.await;
         }
         reclaim.settled = false;
@@ -100,14 +105,16 @@ impl VmTask {
         Ok(())
     }
 
-    /// Makes way for a copy or export. If that fails, their own locks refuse them.
+    /// Cancels merging so that a copy or export can use the disks. An error is only logged, because the copy
+    /// or export then fails on its own locks.
     pub(in crate::vm) async fn yield_disks(&mut self) {
         if let Err(error) = self.stop_reclaiming(INTERVAL).await {
             tracing::warn!(vm = %self.id, error = %chain(&error), "cannot cancel a merge");
         }
     }
 
-    /// Returns whether a merge is in progress.
+    /// Advances reclamation, continuing with the other disks if one fails. Returns whether a merge is in
+    /// progress.
     pub(super) async fn reclaim(&mut self, wanted: &Assignment, spec: &VmSpec) -> bool {
         loop {
             let error = match self.reclaim_step(wanted, spec).await {
@@ -118,7 +125,7 @@ impl VmTask {
                 path, needed_bytes, ..
             }) = &error
             {
-                // The next attempt finds out whether that was enough.
+                // The result is ignored: the next attempt shows whether enough space was freed.
                 trash::make_room(&self.node, path, needed_bytes + RESERVE_BYTES).await;
             }
             let error = chain(&error);
@@ -183,7 +190,7 @@ impl VmTask {
         Ok(false)
     }
 
-    /// Returns whether it has started a merge.
+    /// Removes a disk's unused layers and starts its next merge. Returns whether a merge was started.
     async fn reclaim_disk(&mut self, disk: &LayeredDisk, volume: Option<&Volume>) -> Result<bool, VmError> {
         let reclaim = &mut self.snapshots.reclaim;
         let directory = disk.dir().to_owned();
@@ -191,7 +198,7 @@ impl VmTask {
             return Ok(false);
         }
         reclaim.disk = Some(directory);
-        // Left by a VM that had the volume before, or by an interrupted clone.
+        // Stale snapshots were left by a VM that used the volume earlier, or by an interrupted clone.
         let mut stale = Vec::new();
         for id in disk.snapshots()? {
             stale.extend(
