@@ -1,4 +1,5 @@
-//! What keeps a layer that a snapshot, a clone or a process needs. No guest runs.
+//! Tests that a layer is never freed or replaced while a snapshot, clone or process needs it. These tests run
+//! no guest.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};

@@ -1,4 +1,4 @@
-//! One real guest from its first start to its last trace: QEMU, TCG, the tiny image.
+//! Lifecycle tests of a real guest, from first start to deletion, using QEMU with TCG and the tiny image.
 
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -17,7 +17,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// A guest under TCG on a machine that builds other things at the same time.
+/// Long enough for a guest under TCG on a host that is also running builds.
 const BOOT_LIMIT: Duration = Duration::from_secs(90);
 
 fn backend(root: &Path) -> KvmBackend {
@@ -94,7 +94,7 @@ async fn echo(address: Ipv4Addr) -> std::io::Result<Vec<u8>> {
     Ok(answer)
 }
 
-/// QEMU accepts connections before the guest listens: tried again until one is answered.
+/// Retries until the guest echoes, because QEMU accepts connections before the guest is listening.
 async fn echo_until_answered(address: Ipv4Addr) {
     let answer = wait::until_async(
         "the guest echoes",
@@ -120,7 +120,7 @@ fn sum(path: &Path) -> String {
         .to_owned()
 }
 
-/// Files that a process holds open, but for its own sockets and anonymous ones.
+/// Returns the targets of all file descriptors that a process has open.
 fn open_files(pid: u32) -> Vec<String> {
     let links = std::fs::read_dir(format!("/proc/{pid}/fd")).unwrap();
     links
@@ -137,7 +137,7 @@ async fn a_guest_lives_is_adopted_and_leaves_nothing() {
         Err(reason) => return println!("SKIPPED: {reason}"),
     };
     let dir = tempfile::tempdir().unwrap();
-    // A path longer than a socket's may be: backends must cope.
+    // The backend must work in a directory whose path exceeds the limit for Unix sockets.
     let root = dir.path().join("a".repeat(60)).join("b".repeat(60));
     let _sweep = sweep::Sweep(root.clone());
     let low = std::process::id().to_be_bytes();
@@ -176,7 +176,7 @@ async fn a_guest_lives_is_adopted_and_leaves_nothing() {
         .collect();
     assert!(strange.is_empty(), "inherited files: {strange:?}");
 
-    // The owner dies; another finds the same process and its whole console history.
+    // Simulate an agent restart: a new backend adopts the same process, with its whole console history.
     drop((console, machine, first));
     let second = backend(&root);
     let Adopted::Running(mut machine) = second.adopt(&spec.id).await.unwrap() else {
@@ -208,10 +208,10 @@ async fn a_guest_lives_is_adopted_and_leaves_nothing() {
         ended: Ended::PoweredOff,
     } = second.adopt(&spec.id).await.unwrap()
     else {
-        panic!("the end was not recorded")
+        panic!("the shutdown was not recorded")
     };
 
-    // The next start goes on with the same disk; a killed process is a crash, and is seen at once.
+    // Start again with the same disk. A killed process is detected and reported as a crash.
     let mut machine = second.start(&spec).await.unwrap();
     let pid = machine.info().pid;
     nix::sys::signal::kill(
@@ -235,7 +235,7 @@ async fn a_guest_lives_is_adopted_and_leaves_nothing() {
         }
     ));
 
-    // Deleting ends what runs, unasked.
+    // Deleting a running VM kills its process.
     let machine = second.start(&spec).await.unwrap();
     let pid = machine.info().pid;
     drop(machine);
@@ -273,7 +273,7 @@ async fn a_failed_start_leaves_neither_process_nor_disk() {
     let mut spec = spec(&image, Ipv4Addr::new(127, 78, 0, 1));
     let nic = NicSpec {
         mac: "02:00:00:00:00:09".to_owned(),
-        // No address of this host: QEMU cannot listen there.
+        // This address does not belong to the host, so QEMU cannot listen on it.
         backend: NetBackend::User {
             forwards: vec![Forward {
                 host: "192.0.2.1:10007".parse().unwrap(),
@@ -319,7 +319,7 @@ async fn kvm_is_tried_once_with_a_real_kernel() {
     assert_eq!(first, second);
     assert!(
         asked_again.elapsed() < Duration::from_secs(1),
-        "the verdict was not remembered"
+        "the probe result was not cached"
     );
     assert_eq!(before, sum(&image));
     let left: Vec<_> = std::fs::read_dir(dir.path())

@@ -1,4 +1,5 @@
-//! A live migration loses no write to memory, also under an emulator that needs padded memory for that.
+//! Tests that a live migration loses no memory write, including on QEMU versions whose emulator needs padded
+//! memory for that.
 
 use std::time::Duration;
 
@@ -12,8 +13,9 @@ use crate::qemu_migration::{Host, spec};
 use crate::shell::LIMIT;
 use crate::sweep;
 
-/// A boot sector. At every timer tick it increments a counter in each of 128 pages, and prints `+` if all of them agree with
-/// the one in `bx`, or else `!`. It never flushes its TLB, like an idle kernel that only answers packets.
+/// A boot sector. On every timer tick it increments a counter in each of 128 pages. It prints `+` if all
+/// counters match the one in `bx`, and `!` otherwise. It never flushes its TLB, like an idle kernel that only
+/// answers packets.
 const COUNTER: &[&[u8]] = &[
     &[0x31, 0xdb],             // xor bx, bx
     &[0xb0, 0x2b],             // round: mov al, '+'
@@ -37,10 +39,10 @@ const COUNTER: &[&[u8]] = &[
     &[0xeb, 0xd5],             // jmp round
 ];
 
-/// This much of the stream is passed on so slowly that QEMU sends the counters several times.
+/// The first part of the migration stream is throttled, so that QEMU sends the counter pages several times.
 const SLOW_BYTES: usize = 2 << 20;
 
-/// The next verdict that the guest prints.
+/// Returns the next check result that the guest prints, `+` or `!`.
 async fn verdict(machine: &dyn Machine) -> char {
     let mut console = machine.console().await.unwrap();
     loop {
@@ -92,13 +94,13 @@ async fn no_write_is_lost_while_memory_is_copied() {
         }
     }
     drop(into);
-    wait::until_async("the guest arrives", LIMIT, async || {
+    wait::until_async("the migration completes", LIMIT, async || {
         matches!(target.passage().await.unwrap(), Passage::Complete { .. })
     })
     .await;
     source.end().await.unwrap();
     target.resume().await.unwrap();
-    // The first verdict may be of a round that began before the guest was stopped.
+    // The first result may come from a round that began before the guest was paused.
     for _ in 0..2 {
         assert_eq!(verdict(&*target).await, '+', "the guest has stale pages");
     }

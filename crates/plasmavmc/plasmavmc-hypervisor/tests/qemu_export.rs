@@ -1,5 +1,7 @@
-//! Exports of a running QEMU's disks: one point in time, incremental across a snapshot, and cleaned up by a later owner. No guest
-//! runs: the test writes through the volume's device from the monitor.
+//! Tests disk exports from a running QEMU: they are point-in-time, stay incremental across a snapshot, and
+//! are cleaned up after an agent restart.
+//!
+//! No guest OS runs. The test writes to the volume's device through the monitor.
 
 use std::path::Path;
 use std::process::Command;
@@ -17,7 +19,8 @@ use crate::{monitor, sweep};
 
 const CHUNK: u64 = CHUNK_BYTES as u64;
 
-/// One character for each chunk: its first byte, `0` for zeros or `=` for unchanged.
+/// Summarizes an export with one character per chunk: the chunk's first byte, `0` for zeros or `=` for
+/// unchanged.
 async fn chunks(reader: &mut DiskReader) -> String {
     let mut chunks = String::new();
     while let Some((offset, extent)) = reader.next().await.unwrap() {
@@ -39,7 +42,8 @@ async fn adopt(backend: &KvmBackend, id: &MachineId) -> Box<dyn Machine> {
     machine
 }
 
-/// Writes a letter to the start of each chunk. The monitor takes one client, so the owner gives up the machine meanwhile.
+/// Writes a letter to the start of each given chunk. The monitor accepts only one client, so the machine
+/// handle is dropped for the write and adopted again.
 async fn write(backend: &KvmBackend, machine: Box<dyn Machine>, letters: &[(u64, u8)]) -> Box<dyn Machine> {
     let id = machine.info().id.clone();
     drop(machine);
@@ -105,7 +109,7 @@ async fn exports_are_of_one_point_in_time_and_incremental_only_when_that_is_safe
     assert_eq!(chunks(&mut reader).await, "0a0b000");
     finish(&mut *machine, true).await;
 
-    // Neither a failed export, nor a snapshot, nor its merge, nor a backup to a file loses a change.
+    // Change tracking survives a failed export, a snapshot, its merge, and a backup to a file.
     let _abandoned = export(&mut *machine, &id, "failed", "first").await;
     finish(&mut *machine, false).await;
     let layered = [LayeredDisk {
@@ -130,7 +134,7 @@ async fn exports_are_of_one_point_in_time_and_incremental_only_when_that_is_safe
     assert_eq!(chunks(&mut reader).await, "0c0=e0d");
     finish(&mut *machine, true).await;
 
-    // The owner dies. The next one removes the export with its checkpoint.
+    // Simulate an agent crash during an export. The next agent removes the export and its checkpoint.
     let _abandoned = export(&mut *machine, &id, "orphaned", "second").await;
     drop(machine);
     let mut machine = adopt(&backend, &spec.id).await;
@@ -147,7 +151,7 @@ async fn exports_are_of_one_point_in_time_and_incremental_only_when_that_is_safe
     assert_eq!(chunks(&mut reader).await, "0c0be0d");
     assert!(
         volume_file::grow(&disk.path, 8 * CHUNK).await.is_err(),
-        "a writer got in"
+        "the volume was resized while a reader had it open"
     );
     drop(reader);
     volume_file::grow(&disk.path, 8 * CHUNK).await.unwrap();

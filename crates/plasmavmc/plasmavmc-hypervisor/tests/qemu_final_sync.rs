@@ -19,7 +19,7 @@ use crate::sweep::Sweep;
 
 /// Far more than the 16 requests that a mirror has in flight.
 const WRITES: u64 = 48;
-/// Leaves gaps, so that the mirror cannot merge them.
+/// Leaves gaps between the writes, so that the mirror cannot merge them.
 const STRIDE: u64 = 256 << 10;
 /// How long the connection stays stalled once the switch-over is requested.
 const STALL: Duration = Duration::from_secs(1);
@@ -29,7 +29,7 @@ fn requests(verb: &str) -> impl Iterator<Item = String> {
     (0..WRITES).map(move |n| format!("{verb} -q -P {} {} 4096", n + 1, n * STRIDE))
 }
 
-/// Runs `work` while the connections between the two machines are served.
+/// Runs `work` while polling `network`, which forwards the data between the two machines.
 async fn with_network(network: impl Future, work: impl Future) {
     let endless = async {
         network.await;
@@ -43,7 +43,8 @@ async fn with_network(network: impl Future, work: impl Future) {
 
 async fn reach_switch_over(dir: &Path) {
     loop {
-        // The monitor blocks while QEMU flushes the mirror, which needs this thread.
+        // The monitor blocks while QEMU flushes the mirror, and the flush needs this thread to forward data.
+        // Query from another thread.
         let dir = dir.to_owned();
         let status = tokio::task::spawn_blocking(move || qmp(&dir, "query-migrate", json!({})));
         if status.await.unwrap()["status"] == "pre-switchover" {
@@ -111,7 +112,7 @@ async fn writes_not_yet_mirrored_at_the_switch_over_reach_the_target() {
     let job = &qmp(source_disk.dir(), "query-block-jobs", json!({}))[0];
     assert_eq!(job["offset"], 0, "the mirror was not stalled: {job}");
     let Adopted::Running(mut source) = from.adopt(&spec.id).await.unwrap() else {
-        panic!("the source has ended");
+        panic!("the source has exited");
     };
     let stalled = async {
         sleep(STALL).await;
@@ -123,7 +124,7 @@ async fn writes_not_yet_mirrored_at_the_switch_over_reach_the_target() {
     })
     .await;
 
-    // From the file: the data must be flushed before the source is given up.
+    // Read the target's file directly, because the data must be flushed before the source is discarded.
     let read = Command::new("qemu-io")
         .args(["-r", "-U"])
         .args(requests("read").flat_map(|request| ["-c".to_owned(), request]))

@@ -1,4 +1,4 @@
-//! Real QEMU, OVMF and swtpm, without an operating system.
+//! Tests UEFI, Secure Boot and the TPM with real QEMU, OVMF and swtpm, but without an operating system.
 
 use std::fs;
 use std::path::Path;
@@ -15,7 +15,7 @@ use test_env::wait;
 
 use crate::sweep::Sweep;
 
-/// A UEFI program without a signature, from the package ipxe.
+/// An unsigned UEFI program from the ipxe package.
 const UNSIGNED: &str = "/boot/ipxe.efi";
 
 /// On an overloaded machine, emulated OVMF takes minutes to reach a loader.

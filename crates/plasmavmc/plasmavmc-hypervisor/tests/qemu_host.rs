@@ -1,4 +1,5 @@
-//! Real QEMU on a real host: what its user can read, what its guest gets, and what another QEMU makes of that.
+//! Tests with real QEMU: what the sandbox lets it read, which host features the guest gets, and whether they
+//! survive a migration.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -21,7 +22,7 @@ use crate::{sweep, tiny};
 
 const MIB: u64 = 1 << 20;
 
-/// A data directory in which, unlike in a real one, everything may be read by anybody: only the sandbox protects it.
+/// A test node. Unlike on a real node, its data directory is world-readable, so only the sandbox protects it.
 struct Node {
     _sweep: sweep::Sweep,
     dir: tempfile::TempDir,
@@ -29,7 +30,7 @@ struct Node {
 }
 
 impl Node {
-    /// `None`, with the skip reported, if guests cannot be confined here.
+    /// Returns `None` and reports a skip if guests cannot be confined on this host.
     async fn new() -> Option<Self> {
         let image = tiny::image().map_err(test_env::skip).ok()?;
         let dir = tempfile::tempdir().unwrap();
@@ -138,7 +139,7 @@ async fn the_qemu_user_can_read_no_key_and_no_foreign_disk() {
     let own_spec = node.spec("own");
     let mut other_spec = node.spec("other");
     other_spec.volumes.push(other_volume.clone());
-    // Neither has to boot.
+    // Neither guest needs to boot, so pause them.
     let mut own = backend.start(&own_spec).await.unwrap();
     own.pause().await.unwrap();
     let mut other = backend.start(&other_spec).await.unwrap();
@@ -181,7 +182,8 @@ async fn the_qemu_user_can_read_no_key_and_no_foreign_disk() {
     own.end().await.unwrap();
     other.end().await.unwrap();
 
-    // The same check finds the key when QEMU is not confined, and the next agent adopts such a guest.
+    // Control case: an unconfined QEMU can read the key. A confining agent must still be able to adopt that
+    // guest.
     let unconfined = Settings {
         confinement: Confinement::Off,
         ..Settings::default()
@@ -191,7 +193,7 @@ async fn the_qemu_user_can_read_no_key_and_no_foreign_disk() {
     drop(started);
     assert!(fs::read(format!("/proc/{pid}/root{}", key.display())).is_ok());
     let Adopted::Running(mut adopted) = backend.adopt(&own_spec.id).await.unwrap() else {
-        panic!("it was not adopted")
+        panic!("the guest was not adopted")
     };
     assert!(!adopted.platform().unwrap().confined);
     adopted.plug(&own_volume).await.unwrap();
@@ -249,7 +251,7 @@ async fn migrate(shell: Shell, to: &KvmBackend, spec: &MachineSpec) -> Shell {
         .await
         .unwrap();
     drop(into);
-    wait::until_async("the guest arrives", LIMIT, async || {
+    wait::until_async("the migration completes", LIMIT, async || {
         matches!(target.passage().await.unwrap(), Passage::Complete { .. })
     })
     .await;
@@ -267,7 +269,7 @@ async fn with_boot_volume(node: &Node, id: &str) -> MachineSpec {
     spec
 }
 
-/// Gives the guest a multiqueue tap in a network namespace of this thread, named by `name`.
+/// Creates the multiqueue tap `name` in this thread's network namespace and connects the guest's NIC to it.
 fn use_tap(spec: &mut MachineSpec, name: &str) {
     tap::create(name, true).unwrap();
     let nic = json!({ "mac": "02:00:00:00:00:09", "backend": { "tap": { "ifname": name } } });
@@ -346,7 +348,7 @@ async fn use_every_feature(node: &Node, first: &KvmBackend, second: &KvmBackend,
         .write_all(format!("{command}\n").as_bytes())
         .await
         .unwrap();
-    // The guest stops while nobody reads its console.
+    // Keep draining the console, because the guest blocks while its output is not read.
     let mut output = tokio::io::sink();
     let (_, reported) = tokio::join!(
         tokio::io::copy(&mut shell.console, &mut output),

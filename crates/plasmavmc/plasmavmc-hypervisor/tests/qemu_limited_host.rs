@@ -1,4 +1,5 @@
-//! Guests start on a KVM host that has few address bits or no Hyper-V support. A wrapper makes the emulator such a host.
+//! Tests that guests start on a KVM host with few address bits or without Hyper-V support. A wrapper script
+//! around the emulator simulates such a host.
 
 use std::fs;
 use std::path::Path;
@@ -15,7 +16,8 @@ use crate::{sweep, tiny};
 async fn host(dir: &Path) -> (KvmBackend, MachineSpec) {
     let program = dir.join("qemu");
     let wrapper = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/support/limited-kvm.sh");
-    // A file that this process has written may be busy, in the child that another test is starting.
+    // Copy with `cp`. If this process wrote the file, a child forked by another test could inherit the open
+    // descriptor, and executing the file would fail with ETXTBSY.
     assert!(
         Command::new("cp")
             .arg(wrapper)

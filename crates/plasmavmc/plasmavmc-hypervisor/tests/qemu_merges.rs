@@ -1,5 +1,7 @@
-//! Merges in both directions under a real QEMU, interrupted at every stage, against a model of the bytes. No guest runs: the
-//! test writes through the disk's device from the monitor.
+//! Tests merges in both directions with a real QEMU, interrupts them at every stage, and compares the disk
+//! with a model of its contents.
+//!
+//! No guest OS runs. The tests write to the disk's device through the monitor.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -46,7 +48,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// A host without a machine.
+    /// Creates the fixture without starting a machine.
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let vms = dir.path().join("vms");
@@ -75,7 +77,8 @@ impl Fixture {
         fixture
     }
 
-    /// Starts a machine with a fresh disk. The backend stays, because a new one would run QEMU to probe the host.
+    /// Starts a machine with a fresh disk. The backend is reused, because a new one would run QEMU to probe
+    /// the host.
     async fn replace_machine(&mut self, on_image: bool) {
         self.backend.delete(&self.spec.id).await.unwrap();
         self.spec.disk = if on_image {
@@ -96,7 +99,7 @@ impl Fixture {
         self.backend.start(&self.spec).await.unwrap();
     }
 
-    /// A new owner, as after a restart of the agent.
+    /// Adopts the running machine, as a restarted agent would.
     async fn adopt(&self) -> Box<dyn Machine> {
         match self.backend.adopt(&self.spec.id).await.unwrap() {
             Adopted::Running(machine) => machine,
@@ -111,7 +114,7 @@ impl Fixture {
         monitor::qmp(self.disk.dir(), command, arguments)
     }
 
-    /// An acknowledged write; a byte of 0 trims.
+    /// Writes `byte` to `count` blocks and flushes them. A `byte` of 0 trims the blocks instead.
     fn write(&mut self, first: usize, count: usize, byte: u8) {
         let how = if byte == 0 {
             "-z -u".to_owned()
@@ -167,7 +170,7 @@ impl Fixture {
         machine.end().await.unwrap();
     }
 
-    /// Reads the files as the next QEMU would.
+    /// Compares every snapshot and the active layer with the model, reading the files as the next QEMU would.
     fn check(&self) {
         let frozen = self
             .snapshots
@@ -186,19 +189,19 @@ impl Fixture {
     }
 }
 
-/// Frees and merges all that can be of a running guest's disk.
+/// Applies removal and merge steps to a running guest's disk until none is left.
 pub(crate) async fn merge_all(machine: &mut dyn Machine, disk: &LayeredDisk) {
     let layers = machine.layers().unwrap();
     let begin = Instant::now();
     while let Some(step) = disk.tree().unwrap().next_step() {
-        assert!(begin.elapsed() < LIMIT, "the steps do not end");
+        assert!(begin.elapsed() < LIMIT, "the steps do not terminate");
         if matches!(step, Step::Remove(_)) {
             disk.apply(&step).await.unwrap();
             continue;
         }
         assert!(layers.begin_merge(disk, &step).await.unwrap());
         let remaining = LIMIT.saturating_sub(begin.elapsed());
-        wait::until_async("the merge ends", remaining, async || {
+        wait::until_async("the merge completes", remaining, async || {
             layers.merge_is_done().await.unwrap()
         })
         .await;
@@ -377,7 +380,7 @@ async fn a_cancelled_offline_merge_has_exited() {
         volume: None,
         active: dir.path().join("disk.qcow2"),
     };
-    // Flattening reads all its holes, so the merge is still running when it is cancelled.
+    // Flattening reads all holes of this large disk, so the merge is still running when it is cancelled.
     volume_file::make(&disk.active, 1 << 40, None).await.unwrap();
     disk.freeze().await.unwrap();
     let children = || fs::read_to_string("/proc/thread-self/children").unwrap();

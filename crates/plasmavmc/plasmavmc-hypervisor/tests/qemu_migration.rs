@@ -1,5 +1,5 @@
-//! Real QEMUs with the tiny image's real kernel: a guest goes from one to another while it counts and writes to its disk,
-//! and stays where it is when something comes between.
+//! Live migration tests with real QEMUs and the tiny image. The guest migrates while it writes a counter to
+//! its disk, and keeps running on the source when a migration is cancelled or fails.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -17,7 +17,7 @@ use plasmavmc_hypervisor::{
 use test_env::wait;
 
 const MIB: u64 = 1 << 20;
-/// Counts, in memory and on the disk, as fast as the disk takes it.
+/// A guest command that increments a counter in memory and on disk, as fast as the disk allows.
 const WRITER: &str = "until grep -q ' /data ' /proc/mounts; do sleep 0.1; done; { (i=0; while :; do i=$((i+1)); \
     echo $i >/data/n; mv /data/n /data/count; sync; echo $i >/tmp/n; mv /tmp/n /tmp/count; done) & }";
 
@@ -71,10 +71,10 @@ pub(crate) fn spec(dir: &Path, epoch: u64, volumes: &[VolumeDisk]) -> MachineSpe
     }
 }
 
-/// How many processes have a file open for writing, as the kernel says it.
+/// Counts the processes that have `file` open for writing, according to `/proc`.
 fn writers(file: &Path) -> usize {
-    // By inode, because a confined QEMU may have it under another name.
-    let inode = |path: &Path| fs::metadata(path).map(|found| (found.dev(), found.ino()));
+    // Compare by inode, because a confined QEMU may have opened the file under another name.
+    let inode = |path: &Path| fs::metadata(path).map(|metadata| (metadata.dev(), metadata.ino()));
     let file = inode(file).unwrap();
     let mut found = 0;
     for process in fs::read_dir("/proc").unwrap().flatten() {
@@ -92,7 +92,8 @@ fn writers(file: &Path) -> usize {
     found
 }
 
-/// Sends the guest to a machine of `to`, up to the moment at which it stands still on both sides.
+/// Migrates the guest to `to` and returns when it is paused on both sides. Returns the target machine and the
+/// source's final progress.
 async fn over(from: &mut dyn Machine, to: &Host, spec: &MachineSpec) -> (Box<dyn Machine>, Passage) {
     let portrait = from.portrait().await.unwrap();
     let (mut machine, mut into) = to.backend.receive(spec, &portrait).await.unwrap();
@@ -100,7 +101,7 @@ async fn over(from: &mut dyn Machine, to: &Host, spec: &MachineSpec) -> (Box<dyn
     let mut out = from.send().await.unwrap();
     tokio::io::copy(&mut out, &mut into).await.unwrap();
     drop(into);
-    wait::until_async("the guest arrives", LIMIT, async || {
+    wait::until_async("the migration completes", LIMIT, async || {
         matches!(machine.passage().await.unwrap(), Passage::Complete { .. })
     })
     .await;
@@ -117,9 +118,12 @@ async fn count(shell: &mut Shell) -> u64 {
     shell.run("cat /tmp/count").await.parse().unwrap()
 }
 
-/// The counter goes on, and the disk has what the guest has written.
+/// Asserts that the counter rises above `before`, both in memory and on disk.
 async fn goes_on(shell: &mut Shell, before: u64) {
-    wait::until_async("the guest counts on", LIMIT, async || count(shell).await > before).await;
+    wait::until_async("the counter advances", LIMIT, async || {
+        count(shell).await > before
+    })
+    .await;
     let on_disk = shell
         .run("echo 3 >/proc/sys/vm/drop_caches; cat /data/count")
         .await;
@@ -160,7 +164,7 @@ async fn a_guest_goes_to_another_host_and_back_and_writes_all_the_time() {
     let [a, b] = &hosts;
 
     let mut shell = Shell::open(a.backend.start(&first).await.unwrap()).await;
-    // One that has come while it ran is taken along, in the port where it is.
+    // A hot-plugged volume must migrate too, and keep its port.
     shell.machine.plug(&extra).await.unwrap();
     shell.run(WRITER).await;
     shell.run("until [ -e /tmp/count ]; do sleep 0.1; done").await;
@@ -171,10 +175,10 @@ async fn a_guest_goes_to_another_host_and_back_and_writes_all_the_time() {
     let second = spec(dir.path(), 2, std::slice::from_ref(&extra));
     let mut before = count(&mut shell).await;
     let (mut machine, sent) = over(&mut *shell.machine, b, &second).await;
-    println!("there: {sent:?}");
+    println!("to host b: {sent:?}");
     machine.resume().await.unwrap();
     assert_eq!(writers(&first.disk.image), 1);
-    // Whoever has gone cannot come back by himself.
+    // The source cannot resume, because the target now holds the image lock.
     let refused = shell.machine.resume().await.unwrap_err().to_string();
     assert!(refused.contains("lock"), "{refused}");
     shell.machine.end().await.unwrap();
@@ -183,7 +187,7 @@ async fn a_guest_goes_to_another_host_and_back_and_writes_all_the_time() {
     let console = machine.console().await.unwrap();
     let mut shell = Shell::of(machine, console, 100);
     assert_eq!(shell.run("echo $x").await, "carried");
-    // The NoCloud drive has come along, and the volume has the name that it would have without it.
+    // The NoCloud drive has migrated too, and it does not shift the volume's device name.
     assert_eq!(shell.run("head -c 4 /dev/sr0").await, "seed");
     assert_eq!(shell.run("echo /dev/vd?").await, "/dev/vda /dev/vdb");
     goes_on(&mut shell, before).await;
@@ -193,11 +197,12 @@ async fn a_guest_goes_to_another_host_and_back_and_writes_all_the_time() {
         "{there:?}"
     );
 
-    // Everything has been sent, and then it stays: the other one must not have it.
+    // Cancel a migration after everything has been sent. The source resumes, and the target must not be able
+    // to.
     before = count(&mut shell).await;
     let third = spec(dir.path(), 3, std::slice::from_ref(&extra));
     let (mut machine, sent) = over(&mut *shell.machine, a, &third).await;
-    println!("back: {sent:?}");
+    println!("to host a: {sent:?}");
     shell.machine.stay().await.unwrap();
     shell.machine.resume().await.unwrap();
     let refused = machine.resume().await.unwrap_err().to_string();
@@ -218,7 +223,7 @@ async fn a_guest_goes_to_another_host_and_back_and_writes_all_the_time() {
     drop(machine);
     a.backend.delete(&third.id).await.unwrap();
 
-    // The other end is lost in the middle: the guest has not noticed anything.
+    // The connection to the target breaks during the migration. The guest keeps running on the source.
     let portrait = shell.machine.portrait().await.unwrap();
     let (machine, into) = a.backend.receive(&third, &portrait).await.unwrap();
     let out = shell.machine.send().await.unwrap();
@@ -233,7 +238,7 @@ async fn a_guest_goes_to_another_host_and_back_and_writes_all_the_time() {
     a.backend.delete(&third.id).await.unwrap();
     b.backend.delete(&third.id).await.unwrap();
     assert_eq!(writers(&first.disk.image), 0);
-    // A process is gone a moment before the last of its threads lets go of the lock.
+    // A process disappears shortly before its last thread releases the image lock.
     let checked = wait::until_async("the image is unlocked", LIMIT, async || {
         let checked = Command::new("qemu-img")
             .arg("check")

@@ -1,4 +1,5 @@
-//! Hot-plug with real QEMUs. The machines have nothing to boot: `tests/functional/vm_update.rs` looks from inside a guest.
+//! Tests CPU and memory hot-plug with real QEMUs that boot no OS. `tests/functional/vm_update.rs` checks the
+//! result from inside a guest.
 
 use plasmavmc_hypervisor::kvm::volume_file;
 use plasmavmc_hypervisor::{Adopted, HotplugLimits, Hypervisor, MachineSize, MachineSpec, Passage};
@@ -48,11 +49,11 @@ async fn what_was_hot_plugged_survives_adoption_and_migration() {
     }
     drop(machine);
     let Adopted::Running(mut machine) = source.adopt(&first.id).await.unwrap() else {
-        panic!("it is not running");
+        panic!("the guest is not running");
     };
     assert_eq!(machine.size().await.unwrap(), Some(size(3, 512)));
 
-    // The target is given the size that is pending, as its agent would.
+    // Like the agent, give the target a spec with a pending size that differs from the running guest's.
     let second = MachineSpec {
         epoch: 2,
         vcpus: 8,
@@ -66,7 +67,7 @@ async fn what_was_hot_plugged_survives_adoption_and_migration() {
         .await
         .unwrap();
     drop(into);
-    wait::until_async("the guest arrives", LIMIT, async || {
+    wait::until_async("the migration completes", LIMIT, async || {
         matches!(arrived.passage().await.unwrap(), Passage::Complete { .. })
     })
     .await;

@@ -1,4 +1,5 @@
-//! Layered disks under a real QEMU and the tiny image's kernel: what the guest wrote is read back from every snapshot and clone.
+//! Tests layered disks with a real QEMU and the tiny image. The guest writes marker bytes, which are read
+//! back from every snapshot and clone.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -19,14 +20,14 @@ use crate::shell::Shell;
 use crate::{sweep, tiny};
 
 const MIB: u64 = 1 << 20;
-/// Where the test writes, in MiB: in free space of the guest's file system.
+/// The offset of the marker byte. It is in the free space of the guest's file system.
 const MARK: u64 = 520;
 
 fn id(number: usize) -> DiskId {
     DiskId::try_from(format!("0199c2f2-7d3c-7a53-9b7e-{number:012}")).unwrap()
 }
 
-/// Reads the mark with `qemu-io`, which follows the headers.
+/// Reads the marker with `qemu-io`, which follows the backing files named in the headers.
 fn mark(layer: &Path) -> u8 {
     let read = Command::new("qemu-io")
         .args(["-r", "-U", "-f", "qcow2", "-c", &format!("read -v {MARK}M 1")])
@@ -83,7 +84,8 @@ impl Shell {
     }
 }
 
-/// Freezes layers and shares them, as clones do, until that is refused; the active layer is flattened then.
+/// Freezes layers and hard-links them, as clones do, until the depth limit is reached. Then checks that the
+/// disk is flattened.
 async fn deepen(guest: &mut Shell, disks: &[LayeredDisk], links: &Path) {
     fs::create_dir(links).unwrap();
     let refusal = loop {
@@ -137,7 +139,8 @@ async fn snapshots_and_clones_keep_their_bytes_and_deletion_frees_space() {
     guest.write_marks('e').await;
     assert!(root.freeze().await.is_err(), "the guest has the disk open");
 
-    // The second disk fails after the first has been renamed; that is undone.
+    // Make the snapshot fail on the second disk, after the first disk's layer has been renamed. The rename
+    // must be undone.
     let obstacle = disks[1].active.with_extension("part");
     fs::create_dir(&obstacle).unwrap();
     guest.machine.layers().unwrap().freeze(&disks).await.unwrap_err();
@@ -154,7 +157,7 @@ async fn snapshots_and_clones_keep_their_bytes_and_deletion_frees_space() {
     }
     assert_eq!(mark(&copy), b'e');
 
-    // From the middle, the bottom and the top of the chain.
+    // Delete snapshots from the middle, the bottom and the top of the chain.
     for (deleted, remaining) in [(2, &[1, 3, 4][..]), (1, &[3, 4]), (4, &[3])] {
         guest.delete(&disks, deleted).await;
         for disk in &disks {
@@ -182,6 +185,7 @@ async fn snapshots_and_clones_keep_their_bytes_and_deletion_frees_space() {
         .run("touch /tmp/stop; until [ -s /tmp/count ]; do sleep 0.1; done")
         .await;
     let numbers = "dd if=/dev/vdb bs=4k count=$(cat /tmp/count) iflag=direct 2>/dev/null";
+    // Prints 1 if any block was read, followed by the number of wrong blocks.
     let wrong = guest
         .run(&format!(
             "{numbers} | awk '$1 != NR - 1 {{ n++ }} END {{ print (NR > 0), n + 0 }}'"
@@ -201,7 +205,7 @@ async fn snapshots_and_clones_keep_their_bytes_and_deletion_frees_space() {
     guest.run(fill).await;
     guest.snapshot(&disks, 6).await;
     guest.run(trim).await;
-    // The mark was trimmed too.
+    // The marker was trimmed too, so write it again.
     guest.write_marks('e').await;
     guest.snapshot(&disks, 7).await;
     assert!(allocated(root) >= empty + 6 * MIB);
@@ -220,7 +224,8 @@ async fn snapshots_and_clones_keep_their_bytes_and_deletion_frees_space() {
         volume_file::size(&disks[1].active).await.unwrap(),
         Some(580 * MIB)
     );
-    // The mark is merged with the active layer, and QEMU is killed before the guest or QEMU would flush again.
+    // Merge the layer that holds the marker with the active layer, then kill QEMU before it or the guest
+    // flushes again.
     guest.snapshot(&disks[..1], 8).await;
     guest.delete(&disks[..1], 8).await;
     let pid = guest.machine.info().pid.to_string();

@@ -1,5 +1,5 @@
-//! Volumes of a real QEMU with the tiny image's real kernel: given to a running guest, taken back, given to another,
-//! made larger while they are used.
+//! Tests volumes with a real QEMU and the tiny image: hot-plug, online resize, copy, unplug, and attachment
+//! to another guest.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -47,7 +47,7 @@ pub(crate) fn spec(name: &str, image: &Path, volumes: Vec<VolumeDisk>) -> Machin
 }
 
 impl Shell {
-    /// The guest's name of the disk with this serial number, as soon as it has one.
+    /// Waits until the guest sees the volume, identified by its serial number, and returns its device name.
     async fn disk(&mut self, id: &DiskId) -> String {
         let look = format!(
             "for d in /sys/block/vd*; do [ \"$(cat $d/serial)\" = {} ] && echo ${{d##*/}}; done",
@@ -60,6 +60,7 @@ impl Shell {
         .await
     }
 
+    /// Unplugs the volume, repeating the request until QEMU has closed it.
     pub(crate) async fn unplugged(&mut self, id: &DiskId) {
         let begin = Instant::now();
         let mut asked = Instant::now() - LIMIT;
@@ -72,10 +73,10 @@ impl Shell {
                 self.machine.unplug(id).await.unwrap();
                 asked = Instant::now();
             }
-            assert!(begin.elapsed() < LIMIT, "the guest does not let go");
+            assert!(begin.elapsed() < LIMIT, "the guest does not release the disk");
             sleep(Duration::from_millis(100)).await;
         }
-        println!("let go after {:.2} s", begin.elapsed().as_secs_f64());
+        println!("released after {:.2} s", begin.elapsed().as_secs_f64());
     }
 }
 
@@ -125,7 +126,7 @@ async fn a_volume_comes_grows_goes_and_another_guest_reads_it() {
     })
     .await;
 
-    // Nobody else can open it meanwhile: neither a QEMU nor whoever makes volumes larger.
+    // While the volume is attached, neither another QEMU nor `qemu-img resize` can open it.
     let second = spec("b", &image, vec![disk.clone()]);
     let error = backend.start(&second).await.unwrap_err().to_string();
     assert!(
@@ -134,7 +135,7 @@ async fn a_volume_comes_grows_goes_and_another_guest_reads_it() {
     );
     assert!(volume_file::grow(&disk.path, 32 * MIB).await.is_err());
 
-    // A copy is of the moment of its begin; what the guest writes then is not in it.
+    // A copy captures the disk at the time it starts, without the guest's later writes.
     let copy = VolumeDisk {
         id: DiskId::try_from("0199c2f2-7d3c-7a53-9b7e-000000000002".to_owned()).unwrap(),
         path: dir.path().join("copy.qcow2"),
@@ -147,7 +148,7 @@ async fn a_volume_comes_grows_goes_and_another_guest_reads_it() {
     ))
     .await;
     let begin = Instant::now();
-    wait::until_async("the copy ends", LIMIT, async || {
+    wait::until_async("the copy completes", LIMIT, async || {
         a.machine.copied(&id).await.unwrap()
     })
     .await;
@@ -162,7 +163,7 @@ async fn a_volume_comes_grows_goes_and_another_guest_reads_it() {
     .await;
     a.unplugged(&copy.id).await;
 
-    // Its owner dies and another finds what is plugged in.
+    // Simulate an agent restart: the adopted machine still reports the attached volume.
     let Shell { machine, console, .. } = a;
     drop((machine, console));
     let plasmavmc_hypervisor::Adopted::Running(machine) = backend.adopt(&first.id).await.unwrap() else {
@@ -191,7 +192,7 @@ async fn a_volume_comes_grows_goes_and_another_guest_reads_it() {
     assert_eq!(
         a.machine.disks().await.unwrap(),
         [],
-        "nothing half-made stays open"
+        "a failed plug must not leave a block node open"
     );
     b.unplugged(&id).await;
     a.machine.plug(&disk).await.unwrap();

@@ -6,10 +6,10 @@ use crate::unpack::Unpacked;
 use crate::vm::{Definition, ovf, text};
 use crate::{ImportError, Requirements};
 
-/// The root disk and eight more.
+/// The root disk and eight data disks.
 const MAX_DISKS: usize = 9;
 
-/// What an OVA holds beside its root disk.
+/// The contents of an OVA other than its root disk.
 #[derive(Default)]
 pub(crate) struct Appliance {
     pub(crate) requirements: Requirements,
@@ -18,11 +18,12 @@ pub(crate) struct Appliance {
 
 pub(crate) enum Member {
     File(Unpacked),
-    /// A size in bytes.
+    /// An empty disk with this size in bytes.
     Empty(u64),
 }
 
-/// The first descriptor among the files.
+/// Finds and parses the first OVF descriptor among `files`. The inner error is the reason that it could not
+/// be parsed.
 pub(crate) fn descriptor(
     files: &[(String, Unpacked)],
 ) -> Result<Option<Result<Definition, String>>, ImportError> {
@@ -40,7 +41,8 @@ pub(crate) fn base_name(name: &str) -> &str {
     name.rsplit(['/', '\\']).next().unwrap_or(name)
 }
 
-/// A reference is a URL, but most exporters write the plain name.
+/// Returns whether the archive member is the file that `reference` names. A reference is a URL, but most
+/// exporters write the name without percent-encoding, so both forms are tried.
 pub(crate) fn is_named(member: &str, reference: &str) -> bool {
     let decoded = percent_encoding::percent_decode_str(reference).decode_utf8_lossy();
     [reference, &decoded]
@@ -48,8 +50,11 @@ pub(crate) fn is_named(member: &str, reference: &str) -> bool {
         .any(|name| printable(base_name(name)) == base_name(member))
 }
 
-/// Takes the descriptor's disks out of `files`, and returns the root disk with the rest attached. On an error, which is a
-/// clause about the descriptor, `files` is unchanged.
+/// Removes the descriptor's disks from `files` and returns the root disk, with the other disks in its
+/// `appliance` field.
+///
+/// On an error, `files` is unchanged. The error text completes the sentence "the OVF descriptor cannot be
+/// used, because ...".
 pub(crate) fn assemble(
     definition: Definition,
     files: &mut Vec<(String, Unpacked)>,
@@ -87,7 +92,7 @@ pub(crate) fn assemble(
         };
         let (_, mut file) = files.remove(index);
         if matches!(file.content, Content::Data(_)) {
-            // The descriptor says that it is a disk.
+            // Treat unrecognised data as a raw disk, because the descriptor lists it as a disk.
             file.content = Content::Disk(DiskFormat::Raw);
         }
         match root {

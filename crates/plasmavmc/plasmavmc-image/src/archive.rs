@@ -1,4 +1,5 @@
-//! Extracts the regular files of tar and zip archives. Links and devices are ignored, and names are only shown.
+//! Extracts the regular files of tar and zip archives. Links and devices are ignored, and member names are
+//! never used as paths.
 
 use std::cell::Cell;
 use std::fs::File;
@@ -9,7 +10,8 @@ use crate::ImportError;
 use crate::bytes::{SECTOR, printable};
 use crate::job::{Job, Output};
 
-/// The libraries keep an archive's directory, long names and sparse maps in memory; this is how much they may read.
+/// Maximum amount of metadata that the archive libraries may read. They keep the directory, long names and
+/// sparse maps in memory.
 const MAX_METADATA_BYTES: u64 = 16 << 20;
 
 /// An extracted file.
@@ -18,7 +20,7 @@ pub(crate) struct Member {
     pub(crate) path: PathBuf,
 }
 
-/// A reader that fails when its allowance is used up.
+/// A reader that fails once it has read more than `allowance` bytes.
 struct Metered<'a> {
     source: BufReader<File>,
     allowance: &'a Cell<u64>,
@@ -107,11 +109,12 @@ pub(crate) fn tar(job: &Job<'_>, source: BufReader<File>, depth: usize) -> Resul
     Ok(members)
 }
 
-/// A sparse member in the pax format, as bsdtar and `tar --format=posix --sparse` write it, which the library would
-/// return with its pieces run together. See the GNU tar manual, "Storing Sparse Files".
+/// A sparse member in the pax format, as written by bsdtar and `tar --format=posix --sparse`. The tar library
+/// would return its data segments concatenated, without the holes. See the GNU tar manual, "Storing Sparse
+/// Files".
 struct PaxSparse {
     size: u64,
-    /// Offsets and lengths in turn. `None` in version 1.0, where they precede the data.
+    /// Alternating offsets and lengths. `None` in version 1.0, where the map precedes the member's data.
     map: Option<Vec<u64>>,
 }
 
@@ -123,7 +126,8 @@ impl PaxSparse {
         let mut size = None;
         let mut map = Vec::new();
         let mut map_in_data = false;
-        // The library cannot split records whose binary value (an extended attribute) holds a line break.
+        // Skip unparsable records: the library cannot split a record whose binary value (an extended
+        // attribute) contains a line break.
         for extension in extensions.flatten() {
             let value = extension.value_bytes();
             match extension.key_bytes() {
@@ -154,7 +158,8 @@ impl PaxSparse {
     }
 }
 
-/// Lines of decimal numbers, padded to a whole block: the count of pieces, then offset and length of each.
+/// Reads a version 1.0 sparse map. It consists of lines of decimal numbers, padded to a whole block: the
+/// number of segments, then the offset and length of each.
 fn read_sparse_map(data: &mut dyn Read) -> Result<Vec<u64>, ImportError> {
     let mut numbers = Vec::<u64>::new();
     let mut digits = Vec::new();

@@ -1,11 +1,11 @@
-//! Reading fields of on-disk structures.
+//! Helpers for reading the fields of on-disk structures.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 
 pub(crate) const SECTOR: u64 = 512;
 
-/// Up to `length` bytes from `offset` on; fewer where the file ends.
+/// Reads up to `length` bytes at `offset`. Returns fewer if the file ends earlier.
 pub(crate) fn read_at(mut file: &File, offset: u64, length: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     if offset < file.metadata()?.len() {
@@ -39,13 +39,13 @@ pub(crate) fn be64(bytes: &[u8], at: usize) -> Option<u64> {
     array(bytes, at).map(u64::from_be_bytes)
 }
 
-/// Compares block by block, which is fast in unoptimised builds too.
+/// Returns whether all bytes are zero. Compares whole blocks, which is fast even in unoptimised builds.
 pub(crate) fn is_zero(bytes: &[u8]) -> bool {
     static ZEROS: [u8; 4096] = [0; 4096];
     bytes.chunks(ZEROS.len()).all(|chunk| ZEROS.starts_with(chunk))
 }
 
-/// Text from an upload, made fit for a message: one short line.
+/// Sanitizes text from an upload for use in a message: replaces control characters and truncates it.
 pub(crate) fn printable(text: &str) -> String {
     const MAX_CHARS: usize = 200;
     let visible = |c: char| if c.is_control() { ' ' } else { c };

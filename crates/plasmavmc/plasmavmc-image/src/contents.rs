@@ -1,4 +1,5 @@
-//! What the first sectors of a disk say: its partitions, its file system, and which firmware can boot it.
+//! Inspects the first sectors of a disk to find its partitions, its file system and the firmware that can
+//! boot it.
 
 use crate::bytes::{SECTOR, array, be32, be64, has, is_zero, le32, le64};
 use crate::{ImportError, Kind};
@@ -11,7 +12,7 @@ const BOOT_CODE_BYTES: usize = 440;
 const MBR_ENTRIES_AT: usize = 446;
 const MBR_PROTECTIVE: u8 = 0xee;
 const MBR_EFI_SYSTEM: u8 = 0xef;
-/// C12A7328-F81F-11D2-BA4B-00A0C93EC93B, as it is stored.
+/// The GUID C12A7328-F81F-11D2-BA4B-00A0C93EC93B in on-disk byte order.
 const GPT_EFI_SYSTEM: &[u8] = b"\x28\x73\x2a\xc1\x1f\xf8\xd2\x11\xba\x4b\x00\xa0\xc9\x3e\xc9\x3b";
 const ISO_DESCRIPTOR_AT: usize = 0x8000;
 const EXT_SUPERBLOCK_AT: usize = 1024;
@@ -25,7 +26,7 @@ pub(crate) fn has_boot_signature(head: &[u8]) -> bool {
     has(head, 510, b"\x55\xaa")
 }
 
-/// ISO 9660, or UDF without it (ECMA-167, part 2).
+/// Returns whether the image has an ISO 9660 or a pure UDF file system (ECMA-167, part 2).
 pub(crate) fn is_optical(head: &[u8]) -> bool {
     is_iso(head) || has(head, ISO_DESCRIPTOR_AT + 1, b"BEA01")
 }
@@ -42,7 +43,8 @@ fn is_iso(head: &[u8]) -> bool {
     has(head, ISO_DESCRIPTOR_AT + 1, b"CD001")
 }
 
-/// The file system or volume that fills a disk without partitions, and its size where that is easy to read.
+/// Detects a file system or volume that occupies the whole disk. Returns its description, and its size if
+/// that is easy to read.
 pub(crate) fn file_system(head: &[u8]) -> Option<(&'static str, Option<u64>)> {
     if has(head, EXT_SUPERBLOCK_AT + 0x38, b"\x53\xef") {
         return Some(("ext2/3/4 file system", ext_size(head)));
@@ -80,7 +82,7 @@ fn mbr_partitions(head: &[u8]) -> Option<Vec<Partition>> {
     for index in 0..4 {
         let entry: [u8; 16] = array(head, MBR_ENTRIES_AT + 16 * index)?;
         let [status, _, _, _, kind, ..] = entry;
-        // The boot sector of a file system has code or text here.
+        // This is not a partition table. The boot sector of a file system has code or text at this offset.
         if !matches!(status, 0 | 0x80) {
             return None;
         }
@@ -94,7 +96,7 @@ fn mbr_partitions(head: &[u8]) -> Option<Vec<Partition>> {
     Some(partitions)
 }
 
-/// UEFI specification, section 5.3.
+/// Parses a GPT (UEFI specification, section 5.3).
 fn gpt_partitions(head: &[u8]) -> Option<Vec<Partition>> {
     let header = head.get(512..).filter(|header| header.starts_with(b"EFI PART"))?;
     let table_at = le64(header, 72)?.checked_mul(SECTOR)?;
@@ -113,7 +115,7 @@ fn gpt_partitions(head: &[u8]) -> Option<Vec<Partition>> {
             })
         })
         .collect();
-    // The table itself counts too, for a file that ends inside it.
+    // Count the table itself as a partition, to detect a file that is truncated inside it.
     partitions.push(Partition {
         end_bytes: table_at.saturating_add(count * entry_bytes),
         is_efi_system: false,
@@ -149,13 +151,15 @@ fn check_length(head: &[u8], size: u64) -> Result<(), ImportError> {
     }
 }
 
-/// Rejects a raw disk that is shorter than its contents say: nothing else shows that such a file was cut.
+/// Rejects a raw disk that is shorter than its partition table or file system requires, which is the only
+/// sign of truncation in a raw file. Otherwise returns the result of [`warning`].
 pub(crate) fn check_raw(head: &[u8], size: u64) -> Result<Option<String>, ImportError> {
     check_length(head, size)?;
     Ok(warning(head, size))
 }
 
-/// Why a VM may not boot from this disk. It is still good for a volume, so this is no error.
+/// Returns a warning if a VM may not boot from this disk. This is not an error, because the disk is still
+/// usable as a volume.
 pub(crate) fn warning(head: &[u8], size: u64) -> Option<String> {
     if let Err(ImportError::ShortDisk {
         structure, needed, ..

@@ -1,4 +1,5 @@
-//! What `qemu-img` is asked to do. The format is always named, and backing files are switched off.
+//! The `qemu-img` commands that inspect and convert uploads. The format is always given explicitly, and
+//! backing files are disabled.
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
@@ -23,7 +24,7 @@ struct Info {
 #[derive(Deserialize)]
 struct Extent {
     length: u64,
-    /// Where the data is in the file; absent for holes and compressed data.
+    /// The offset of the data in the file. Absent for holes and compressed data.
     offset: Option<u64>,
 }
 
@@ -79,7 +80,7 @@ pub(crate) fn to_qcow2(job: &Job<'_>, image: &Path, format: DiskFormat) -> Resul
     Ok(converted)
 }
 
-/// The first bytes of the disk in a qcow2 file that has been checked.
+/// Reads the first bytes of the virtual disk in a qcow2 file. The file must already have been checked.
 pub(crate) fn qcow2_head(job: &Job<'_>, image: &Path) -> Result<Vec<u8>, ImportError> {
     let input = format!("if={}", source(DiskFormat::Qcow2));
     let output = format!("of={OUTPUT}");

@@ -31,7 +31,7 @@ impl DiskFormat {
         }
     }
 
-    /// By its name or that of its driver.
+    /// Looks up a format by its name or by the name of its QEMU driver.
     pub(crate) fn named(name: &str) -> Option<Self> {
         let all = [
             Self::Qcow2,
@@ -81,19 +81,20 @@ impl Packing {
     }
 }
 
-/// What a file is.
+/// The detected type of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Content {
     Disk(DiskFormat),
     /// A CD or DVD image.
     Iso,
     Packed(Packing),
-    /// Not recognisable as a disk, but taken as one when the uploader declares it raw.
+    /// Not recognisable as a disk, but accepted as one if the uploader declares it raw.
     Data(Description),
     /// Never a disk.
     Other(Description),
 }
 
+/// The description of a file type and the advice that go into an error message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Description {
     what: &'static str,
@@ -136,9 +137,10 @@ const fn data(what: &'static str, hint: &'static str) -> Content {
 pub(crate) const VMDK_DESCRIPTOR: Content = other("a vmdk descriptor, whose data is in other files", CONVERT);
 pub(crate) const VHD_COOKIE: &[u8] = b"conectix";
 
-/// Offset, magic number, and what it means. The first match wins.
+/// Known signatures as (offset, magic number, file type). The first match wins.
 const MAGICS: &[(usize, &[u8], Content)] = &[
-    // First, because a tar file begins with a member's name, which could look like any other magic number.
+    // Tar comes first, because a tar file begins with a member's name, which could look like any other magic
+    // number.
     (257, b"ustar\x0000", Content::Packed(Packing::Tar)),
     (257, b"ustar  \0", Content::Packed(Packing::Tar)),
     (0, b"QFI\xfb", Content::Disk(DiskFormat::Qcow2)),
@@ -153,7 +155,7 @@ const MAGICS: &[(usize, &[u8], Content)] = &[
     (0, b"\x1f\x8b\x08", Content::Packed(Packing::Gzip)),
     (0, b"\xfd7zXZ\0", Content::Packed(Packing::Xz)),
     (0, b"\x28\xb5\x2f\xfd", Content::Packed(Packing::Zstd)),
-    // A skippable frame, with which pzstd begins.
+    // Files written by pzstd begin with a skippable frame.
     (0, b"\x50\x2a\x4d\x18", Content::Packed(Packing::Zstd)),
     (0, b"BZh", Content::Packed(Packing::Bzip2)),
     (0, b"PK\x03\x04", Content::Packed(Packing::Zip)),
@@ -200,7 +202,8 @@ const MAGICS: &[(usize, &[u8], Content)] = &[
     ),
 ];
 
-/// The footer of a VHD file. Virtual PC before 2004 wrote 511 bytes in place of 512.
+/// Returns the footer of a VHD file, if there is one. Virtual PC before 2004 wrote a footer of 511 bytes
+/// instead of 512.
 pub(crate) fn vhd_footer(file: &File) -> io::Result<Option<Vec<u8>>> {
     let tail = read_at(file, file.metadata()?.len().saturating_sub(SECTOR), SECTOR)?;
     let start = [0, 1].into_iter().find(|at| has(&tail, *at, VHD_COOKIE));

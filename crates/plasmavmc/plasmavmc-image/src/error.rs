@@ -1,98 +1,74 @@
-//! Why an upload does not become an image.
+//! The errors of an image import.
 
 use std::io;
 
-/// Why an upload does not become an image. [`Self::hint`] says what to do about it.
+/// The reason that an import failed. [`Self::hint`] tells the user what to do about it.
 #[derive(Debug, thiserror::Error)]
 pub enum ImportError {
-    /// It is something else.
+    /// The file is not a disk image.
     #[error("{subject} is {found}, not a disk image that can be imported")]
     NotADisk {
-        /// The file, or the part of it that was looked at.
+        /// Names the file, or the part of it that was examined.
         subject: String,
-        /// What it is, such as "an HTML page".
+        /// The detected file type, such as "an HTML page".
         found: &'static str,
-        /// What to do.
         hint: &'static str,
     },
-    /// It is not what the uploader declared.
+    /// The detected format differs from the one that the uploader declared.
     #[error("the image is declared as {declared} but is {found}")]
     FormatMismatch {
-        /// The declared format.
         declared: &'static str,
-        /// What it is.
         found: &'static str,
     },
-    /// Its own structures are inconsistent or point past its end.
+    /// The file's structures are inconsistent or point past its end.
     #[error("the {format} file is truncated or damaged: {detail}")]
     Damaged {
-        /// The format whose structures are at fault.
+        /// The format whose structures are damaged.
         format: &'static str,
-        /// What was found.
         detail: String,
     },
     /// A raw disk is shorter than its partitions or its file system.
     #[error("the raw disk is truncated: it has {size} bytes, but its {structure} needs {needed}")]
     ShortDisk {
-        /// What describes the disk's size.
+        /// The structure that records the disk's size, such as "partition table".
         structure: &'static str,
-        /// The size that it describes.
+        /// The size in bytes that the structure requires.
         needed: u64,
-        /// The size of the disk.
+        /// The actual size in bytes.
         size: u64,
     },
-    /// It needs another file, which is never opened.
+    /// The image refers to another file, which is never opened.
     #[error("the {format} image {reference}")]
     NotSelfContained {
-        /// Its format.
         format: &'static str,
-        /// How it refers to the other file, such as "names a backing file".
+        /// How the image refers to the other file, such as "names a backing file".
         reference: &'static str,
     },
-    /// It needs a key.
+    /// The file, whose format is given, is encrypted.
     #[error("the {0} file is encrypted")]
     Encrypted(&'static str),
-    /// An archive without a disk, with several, or beyond the limits on archives.
+    /// An archive has no disk, has several, or exceeds the limits on archives.
     #[error("{0}")]
     Archive(String),
-    /// Unpacked or converted, it exceeds [`crate::Limits::max_file_bytes`].
+    /// The unpacked or converted file exceeds [`crate::Limits::max_file_bytes`].
     #[error("unpacked or converted, the image is larger than {max} bytes, which is the limit of this server")]
-    FileTooLarge {
-        /// The limit.
-        max: u64,
-    },
-    /// Its disk exceeds [`crate::Limits::max_disk_bytes`].
+    FileTooLarge { max: u64 },
+    /// The virtual disk exceeds [`crate::Limits::max_disk_bytes`].
     #[error("the image's disk of {size} bytes is larger than {max} bytes, which is the limit of this server")]
-    DiskTooLarge {
-        /// The size of the disk.
-        size: u64,
-        /// The limit.
-        max: u64,
-    },
-    /// It exceeds [`crate::Limits::timeout`].
+    DiskTooLarge { size: u64, max: u64 },
+    /// The import took longer than [`crate::Limits::timeout`].
     #[error("unpacking and converting the image took longer than {seconds} seconds")]
-    TimedOut {
-        /// The limit.
-        seconds: u64,
-    },
+    TimedOut { seconds: u64 },
     /// A VM's configuration, or a file that it names, cannot be used.
     #[error("{message}")]
-    Source {
-        /// What is wrong, and where.
-        message: String,
-        /// What to do.
-        hint: &'static str,
-    },
-    /// The caller gave up.
+    Source { message: String, hint: &'static str },
+    /// The caller cancelled the import.
     #[error("the import was cancelled")]
     Cancelled,
-    /// The server lacks a program.
+    /// A required program is not installed on the server.
     #[error("the server cannot convert images, because `{program}` is not installed there")]
-    MissingProgram {
-        /// Its name.
-        program: &'static str,
-    },
-    /// The server's own disk or operating system failed.
+    MissingProgram { program: &'static str },
+    /// An I/O error on the server, unrelated to the image's contents.
     #[error("cannot process the image on the server")]
     Io(#[from] io::Error),
 }
@@ -112,7 +88,7 @@ impl ImportError {
         }
     }
 
-    /// Names the file that is at fault.
+    /// Prefixes the message with the file's name, if the error is about the file's contents.
     pub(crate) fn in_file(self, name: &dyn std::fmt::Display) -> Self {
         match self {
             Self::Damaged { .. }
@@ -124,7 +100,7 @@ impl ImportError {
         }
     }
 
-    /// What the uploader can do next.
+    /// Returns advice on what the uploader can do next.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {

@@ -1,7 +1,7 @@
 //! Checks the headers of vmdk, vhd, vhdx, vdi and qed files before `qemu-img` sees them.
 //!
-//! QEMU opens the extents of a vmdk descriptor as soon as it opens the image, and reads a differencing VHD as if it had
-//! no parent. Both are ruled out here.
+//! QEMU opens the extents of a vmdk descriptor as soon as it opens the image, and reads a differencing VHD as
+//! if it had no parent. This module rejects both kinds of file.
 
 use std::fs::File;
 
@@ -12,9 +12,10 @@ use crate::detect::{DiskFormat, VHD_COOKIE, vhd_footer};
 const HAS_PARENT: &str = "is a snapshot or differencing disk that needs its parent disk";
 const IS_EXTENT: &str = "is only one part of a disk that is split over several files";
 
-/// Most bytes read of a vmdk's embedded descriptor.
+/// Maximum number of bytes read from a vmdk's embedded descriptor.
 const MAX_DESCRIPTOR_BYTES: u64 = 1 << 20;
-/// Where QEMU looks for the parent's name, whatever the header says.
+/// Offset and length of the range in which QEMU looks for the parent's name, regardless of what the header
+/// says.
 const VMDK_USUAL_DESCRIPTOR: (u64, u64) = (SECTOR, 20 * SECTOR);
 const VHD_DIFFERENCING: u64 = 4;
 const VDI_DYNAMIC: u64 = 1;
@@ -54,7 +55,8 @@ pub(crate) fn check(file: &File, format: DiskFormat) -> Result<(), ImportError> 
     })
 }
 
-/// VMware's "Virtual Disk Format 5.0", section "Hosted Sparse Extent Header".
+/// Returns how a vmdk refers to other files, or `None` if it is self-contained. See VMware's "Virtual Disk
+/// Format 5.0", section "Hosted Sparse Extent Header".
 fn vmdk_reference(file: &File, head: &[u8]) -> Result<Option<&'static str>, ImportError> {
     if !has(head, 0, b"KDMV") {
         return Ok(Some(HAS_PARENT));
@@ -64,6 +66,7 @@ fn vmdk_reference(file: &File, head: &[u8]) -> Result<Option<&'static str>, Impo
     if field(12) == 0 {
         return Ok(Some("is a descriptor whose data is in other files"));
     }
+    // The header has the descriptor's offset at byte 28 and its size at byte 36, both in sectors.
     let length = field(36).saturating_mul(SECTOR).min(MAX_DESCRIPTOR_BYTES);
     let descriptor = read_at(file, field(28).saturating_mul(SECTOR), length)?;
     if (descriptor.len() as u64) < length {
@@ -90,7 +93,7 @@ fn vmdk_reference(file: &File, head: &[u8]) -> Result<Option<&'static str>, Impo
     Ok((!is_whole).then_some(IS_EXTENT))
 }
 
-/// A dynamic VHD begins with a copy of its footer, and QEMU reads only that copy.
+/// Checks both copies of the footer. A dynamic VHD begins with a copy, and QEMU reads only that one.
 fn vhd_has_parent(file: &File, head: &[u8]) -> Result<bool, ImportError> {
     let footer = vhd_footer(file)?.ok_or_else(|| ImportError::damaged("vhd", "its footer is missing"))?;
     let is_differencing =
@@ -98,9 +101,11 @@ fn vhd_has_parent(file: &File, head: &[u8]) -> Result<bool, ImportError> {
     Ok(is_differencing(&footer) || is_differencing(head))
 }
 
-/// QEMU rejects a differencing VHDX too, but says only "Operation not supported".
+/// QEMU also rejects a differencing VHDX, but only with "Operation not supported". This check gives a clearer
+/// error.
 fn vhdx_has_parent(file: &File) -> Result<bool, ImportError> {
-    // Both tables are a header followed by entries of 32 bytes that begin with a GUID.
+    // The region table and the metadata table each consist of a header and 32-byte entries that begin with a
+    // GUID.
     let entry = |table_at, header_bytes, guid| -> std::io::Result<Option<Vec<u8>>> {
         let table = read_at(file, table_at, VHDX_TABLE_BYTES)?;
         let mut entries = table.get(header_bytes..).unwrap_or_default().chunks(32);

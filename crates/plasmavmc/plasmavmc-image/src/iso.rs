@@ -10,7 +10,8 @@ use crate::contents;
 const SECTOR: u64 = 2048;
 const BOOT_RECORD_AT: u64 = 17 * SECTOR;
 const ENTRY_BYTES: usize = 32;
-/// The first bytes of the validation entry and of section headers. The second byte of each is the platform.
+/// The first byte of the validation entry (0x01) and of section headers (0x90, 0x91). In each, the second
+/// byte is the platform id.
 const HEADERS: [u8; 3] = [0x01, 0x90, 0x91];
 const PLATFORM_EFI: u8 = 0xef;
 
@@ -29,7 +30,8 @@ pub(crate) fn needs_uefi(file: &File) -> io::Result<bool> {
     };
     let catalog = read_at(file, sector * SECTOR, SECTOR)?;
     let entries = catalog.as_chunks::<ENTRY_BYTES>().0;
-    // Some programs leave the platform at its default. A UEFI boot image is a FAT file system, and a BIOS's is code.
+    // Some ISO tools leave the platform id at its default, so also inspect the boot image: for UEFI it is a
+    // FAT file system, and for a BIOS it is code.
     let mut platform = 0;
     let mut found = false;
     for entry in entries {

@@ -10,11 +10,11 @@ use std::time::Instant;
 use crate::bytes::is_zero;
 use crate::{ImportError, Options};
 
-/// Most layers of compression and archives around a disk.
+/// Maximum nesting depth of compression and archives around a disk.
 pub(crate) const MAX_DEPTH: usize = 4;
-/// Most entries in all archives of one upload.
+/// Maximum total number of entries in all archives of one upload.
 pub(crate) const MAX_ENTRIES: u64 = 1000;
-/// Bytes copied at once; a block of zeros becomes a hole.
+/// The size of one copy block. A block of zeros becomes a hole.
 const BLOCK_BYTES: u64 = 64 << 10;
 
 pub(crate) struct Job<'a> {
@@ -93,7 +93,7 @@ impl<'a> Job<'a> {
         Ok((path, file))
     }
 
-    /// A new file for what is unpacked from a `format` file at `depth`.
+    /// Creates the output file for data that is unpacked from a `format` file at nesting level `depth`.
     pub(crate) fn output(&self, format: &'static str, depth: usize) -> Result<Output<'_>, ImportError> {
         let budget = self.unpacked.get(depth).ok_or_else(|| {
             ImportError::Archive(format!("the file is packed more than {MAX_DEPTH} layers deep"))
@@ -113,6 +113,7 @@ impl<'a> Job<'a> {
 /// A sparse file that is written from front to back.
 pub(crate) struct Output<'a> {
     job: &'a Job<'a>,
+    /// The bytes unpacked so far at this depth, shared with the other outputs of that depth.
     budget: &'a Cell<u64>,
     format: &'static str,
     path: PathBuf,
@@ -121,7 +122,8 @@ pub(crate) struct Output<'a> {
 }
 
 impl Output<'_> {
-    /// Appends all of `source`, and returns how much that was. A read error is the packed file's fault.
+    /// Appends all of `source` and returns the number of bytes. A read error is reported as damage to the
+    /// packed file.
     pub(crate) fn append(&mut self, source: &mut dyn Read) -> Result<u64, ImportError> {
         let start = self.length;
         let mut block = Vec::new();
@@ -138,7 +140,7 @@ impl Output<'_> {
         }
     }
 
-    /// Fills a part of a hole. Only data counts against the size limit.
+    /// Writes `data` into a hole. All-zero data is skipped and does not count against the size limit.
     pub(crate) fn write_at(&mut self, offset: u64, data: &[u8]) -> Result<(), ImportError> {
         if !is_zero(data) {
             self.budget
@@ -150,7 +152,8 @@ impl Output<'_> {
         Ok(())
     }
 
-    /// A file can have a disk's size, and its format's metadata.
+    /// Limits the file's length, including holes, to the maximum disk size plus room for the format's
+    /// metadata.
     fn check_length(&self, length: u64) -> Result<(), ImportError> {
         let limits = self.job.options.limits;
         if length <= limits.max_disk_bytes.saturating_add(limits.max_file_bytes) {

@@ -1,20 +1,27 @@
-//! Turns an uploaded file into a disk image that guests can use: recognises it by its content, unpacks it, converts
-//! it to qcow2, and rejects what is truncated or not a disk.
+//! Turns an uploaded file into a disk image that guests can use. Detects the format from the content, unpacks
+//! the file, converts it to qcow2, and rejects files that are truncated or are not disks.
 //!
-//! It does not know projects, image names, checksums, the store or the network. All of it blocks; async callers run it
-//! on a thread of its own.
+//! This crate knows nothing about projects, image names, checksums, Chainfire or the network. All functions
+//! block, so async callers must run them on a separate thread.
 //!
-//! Entry points: [`prepare`], with [`Options`], giving [`Prepared`] or an [`ImportError`]; [`map_disk`] for an upload into
-//! a volume; [`Qcow2Writer`] for a disk that arrives as extents; [`vm`] for whole VMs; [`flatten`] for the CLI.
+//! Entry points:
+//! - [`prepare`] imports an image. It takes [`Options`] and returns [`Prepared`] or an [`ImportError`].
+//! - [`map_disk`] handles an upload into a volume.
+//! - [`Qcow2Writer`] writes a disk that arrives as extents.
+//! - [`vm`] imports whole VMs.
+//! - [`flatten`] merges a multi-file disk for the CLI.
 //!
 //! ```text
 //! upload -> unpack.rs (gzip, xz, zstd, bzip2, lzop; archive.rs: tar, zip; manifest.rs, appliance.rs: OVA) -> disks
 //!        -> qcow2.rs, foreign.rs (headers, references) -> convert.rs (qemu-img in sandbox.rs) -> contents.rs, iso.rs
 //! ```
 //!
-//! Invariants: a file name never decides a format, and names inside archives never become paths; no file that an image
-//! refers to is opened; files are created only in [`Options::work_dir`]; a self-contained qcow2 or raw upload is kept
-//! byte for byte. Only `local.rs` and `vm/lookup.rs` follow references, and only for the CLI.
+//! Invariants:
+//! - A file name never decides a format, and names inside archives never become paths.
+//! - No file that an image refers to is opened. The exceptions are `local.rs` and `vm/lookup.rs`, which only
+//!   the CLI uses.
+//! - Files are created only in [`Options::work_dir`].
+//! - A self-contained qcow2 or raw upload is kept byte for byte.
 
 mod appliance;
 mod archive;
@@ -54,14 +61,14 @@ pub use qcow2_writer::Qcow2Writer;
 use unpack::Unpacked;
 pub use volume::{MappedDisk, MappedExtent, ends_with_vhd_footer, map_disk, needs_conversion};
 
-/// What an import may consume.
+/// Resource limits for one import.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Largest file after unpacking or conversion, not counting holes.
+    /// Maximum size of a file after unpacking or conversion, not counting holes.
     pub max_file_bytes: u64,
-    /// Largest disk that a guest would see.
+    /// Maximum virtual size of the disk.
     pub max_disk_bytes: u64,
-    /// Longest time for unpacking and conversion together.
+    /// Time limit for unpacking and conversion together.
     pub timeout: Duration,
 }
 
@@ -70,18 +77,18 @@ pub struct Limits {
 pub enum StoredFormat {
     /// qcow2, version 2 or 3, without references to other files.
     Qcow2,
-    /// The disk's bytes.
+    /// A raw disk image.
     Raw,
 }
 
 /// How to run one import.
 #[derive(Clone, Copy, Debug)]
 pub struct Options<'a> {
-    /// What the uploader says the disk is. `Qcow2` must be true; `Raw` also admits data of no known kind.
+    /// The format that the uploader declared. `Qcow2` must match the content. `Raw` also accepts data in no
+    /// recognised format.
     pub declared: Option<StoredFormat>,
-    /// Size and time limits.
     pub limits: Limits,
-    /// A directory that only this user can enter. The caller removes it afterwards.
+    /// A directory that only the current user can access. The caller removes it afterwards.
     pub work_dir: &'a Path,
     /// Set by another thread to stop the import.
     pub cancelled: &'a AtomicBool,
@@ -90,7 +97,6 @@ pub struct Options<'a> {
 /// What an image can be used as.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// A disk.
     Disk,
     /// A CD or DVD.
     Iso,
@@ -98,57 +104,50 @@ pub enum Kind {
     HybridIso,
 }
 
-/// What a VM needs to run an image, by its contents or its OVF descriptor.
+/// What a VM needs to run an image, derived from the image's contents or its OVF descriptor.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Requirements {
-    /// Virtual CPUs.
     pub vcpus: Option<u32>,
-    /// Memory.
     pub memory_bytes: Option<u64>,
-    /// UEFI firmware.
     pub uefi: bool,
-    /// Secure Boot.
     pub secure_boot: bool,
-    /// A TPM.
     pub tpm: bool,
     /// The guest is Windows.
     pub windows: bool,
 }
 
-/// A further disk of an appliance.
+/// An additional disk of an appliance.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DataDisk {
-    /// One with contents.
+    /// A disk with contents.
     Image(Prepared),
-    /// An empty one of so many bytes.
+    /// An empty disk with this size in bytes.
     Empty(u64),
 }
 
-/// A usable disk image. Its file is not synced yet.
+/// A checked and usable disk image. Its file has not been synced yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Prepared {
     /// The upload itself, or a new file in the work directory.
     pub path: PathBuf,
-    /// Format of that file.
     pub format: StoredFormat,
     /// Size of the disk that a guest sees.
     pub virtual_size_bytes: u64,
-    /// What the upload was, outermost first, such as `["xz", "tar", "raw"]`.
+    /// The formats of the upload, outermost first, such as `["xz", "tar", "raw"]`.
     pub layers: Vec<&'static str>,
-    /// What the uploader should know, such as that the disk cannot boot.
+    /// Warnings for the uploader, such as that the disk cannot boot.
     pub warnings: Vec<String>,
-    /// What it can be used as.
     pub kind: Kind,
-    /// What a VM needs to run it.
     pub requirements: Requirements,
-    /// The further disks of an appliance.
+    /// The additional disks of an appliance.
     pub data_disks: Vec<DataDisk>,
 }
 
-/// Makes a usable disk image of `upload`, which must lie in the work directory and may be removed on the way.
+/// Turns `upload` into a usable disk image. The upload must be in the work directory, and may be deleted in
+/// the process.
 ///
 /// # Errors
-/// [`ImportError`] says what the file is instead, or which limit it exceeds.
+/// The [`ImportError`] says why the file is not a usable disk or which limit it exceeds.
 pub fn prepare(upload: &Path, options: &Options<'_>) -> Result<Prepared, ImportError> {
     let job = Job::new(options);
     let mut root = unpack::unpack(&job, upload.to_owned(), 0)?;
@@ -202,14 +201,15 @@ fn prepare_disk(
         };
     }
     let (path, stored) = match format {
-        // A preallocated file is longer than its data, and images are copied with their holes.
+        // An unpacked qcow2 file above the size limit is converted instead. A preallocated file is longer
+        // than its data, and images are copied with their holes.
         DiskFormat::Qcow2
             if layers.is_empty() || file.metadata()?.len() <= job.options.limits.max_file_bytes =>
         {
             (path, StoredFormat::Qcow2)
         }
         DiskFormat::Raw if layers.is_empty() => (path, StoredFormat::Raw),
-        // An unpacked raw disk is mostly zeros, which would otherwise travel to every server and node.
+        // An unpacked raw disk is mostly zeros, which would otherwise be copied to every server and node.
         _ => (convert::to_qcow2(job, &path, format)?, StoredFormat::Qcow2),
     };
     if format != DiskFormat::Raw {
@@ -219,7 +219,7 @@ fn prepare_disk(
                 uefi = contents::needs_uefi(&head);
                 kind = contents::kind(&head);
             }
-            // A server that cannot run qemu-img still takes qcow2; only the advice about booting is missing.
+            // A server that cannot run qemu-img still accepts qcow2. It only skips the boot checks.
             Err(
                 ImportError::MissingProgram { .. } | ImportError::Io(_) | ImportError::FileTooLarge { .. },
             ) => {}
@@ -242,7 +242,7 @@ fn prepare_disk(
     })
 }
 
-/// Decides whether unpacked content is taken as a disk, and as which format.
+/// Returns the disk format of unpacked content, or an error if the content is not acceptable as a disk.
 fn disk_format(
     content: Content,
     declared: Option<StoredFormat>,

@@ -1,6 +1,7 @@
-//! Disks on the user's own computer, which may consist of several files. Servers never use this.
+//! Reads disks on the user's own computer, which may consist of several files. Only the CLI uses this module.
 //!
-//! Raw disks, flat vmdk extents and uncompressed qcow2 chains are read in place. The rest is converted in the work directory.
+//! Raw disks, flat vmdk extents and uncompressed qcow2 chains are read in place. Other disks are converted in
+//! the work directory.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -21,10 +22,11 @@ use crate::vm::text;
 use crate::{ImportError, contents, foreign, qcow2};
 
 const MAX_LAYERS: usize = 256;
-/// A server's default limit on an upload, which counts holes.
+/// The server's default limit on the size of an upload, which includes holes.
 const LARGE_FILE_BYTES: u64 = 64 << 30;
 
-/// The directories that a disk's files must be in, because a downloaded one could name any file of the user. `None`: anywhere.
+/// The directories that must contain a disk's files, or `None` for no restriction. Without it, a downloaded
+/// disk could refer to any of the user's files.
 pub(crate) type Roots<'a> = Option<&'a [PathBuf]>;
 
 /// A disk whose files have been checked.
@@ -32,11 +34,12 @@ pub(crate) type Roots<'a> = Option<&'a [PathBuf]>;
 pub(crate) struct LocalDisk {
     pub(crate) format: DiskFormat,
     pub(crate) size_bytes: u64,
-    /// Its own file, then the backing files, each with its length.
+    /// The disk's own file, then its backing files, each with its length.
     pub(crate) layers: Vec<(Arc<Path>, u64)>,
-    /// Known without `qemu-img`.
+    /// The extents, if they are known without running `qemu-img`.
     flat: Option<Vec<Extent>>,
-    /// `qemu-img map` does not say which extent file has the data, and does not notice a changed vmdk parent.
+    /// Whether `qemu-img map` can be trusted for this disk. It does not say which extent file has the data,
+    /// and does not notice a changed vmdk parent.
     is_mappable: bool,
 }
 
@@ -49,7 +52,8 @@ struct MapEntry {
     offset: Option<u64>,
 }
 
-/// Whether a file is a vmdk descriptor or, with `compact`, very large and mostly holes.
+/// Returns whether a file should be flattened before upload: it is a vmdk descriptor or, if `compact` is set,
+/// it is very large and mostly holes.
 #[must_use]
 pub fn needs_flattening(path: &Path, compact: bool) -> bool {
     let decide = || {
@@ -74,7 +78,7 @@ pub fn needs_flattening(path: &Path, compact: bool) -> bool {
 /// Writes a disk whose files are all in one directory as one qcow2 file.
 ///
 /// # Errors
-/// If a part is missing or damaged.
+/// Fails if a part is missing or damaged.
 pub fn flatten(path: &Path, target: &Path) -> Result<(), ImportError> {
     let path = path.canonicalize()?;
     let roots = Vec::from_iter(path.parent().map(Path::to_owned));
@@ -103,7 +107,7 @@ impl LocalDisk {
         Ok(disk)
     }
 
-    /// Returns its backing file.
+    /// Checks one layer, appends it to `layers`, and returns the path and format of its backing file, if any.
     fn add_layer(
         &mut self,
         path: &Path,
@@ -119,7 +123,7 @@ impl LocalDisk {
         let format = match (declared, content) {
             (Some(format), _) | (None, Content::Disk(format)) => format,
             (None, VMDK_DESCRIPTOR) => DiskFormat::Vmdk,
-            // A disk whose header is damaged must not pass as raw data.
+            // Trust the file extension, so that a disk with a damaged header is not mistaken for raw data.
             (None, Content::Data(_) | Content::Iso) => format_by_ending(path).unwrap_or(DiskFormat::Raw),
             (None, other) => {
                 return Err(ImportError::NotADisk {
@@ -137,7 +141,8 @@ impl LocalDisk {
         let mut flat = None;
         match format {
             DiskFormat::Raw => {
-                // The caller may know the size of the top layer.
+                // Skip the truncation check for a top layer that is declared raw, because the caller may know
+                // its size.
                 if declared.is_none() || !self.layers.is_empty() {
                     check_raw(path)?;
                 }
@@ -145,9 +150,9 @@ impl LocalDisk {
                 flat = Some(vec![Extent::whole(path, length)]);
             }
             DiskFormat::Vmdk if content == VMDK_DESCRIPTOR => {
-                let listed = vmdk_extents(path, roots)?;
-                size = Some(listed.0);
-                flat = listed.1;
+                let (total_bytes, extents) = vmdk_extents(path, roots)?;
+                size = Some(total_bytes);
+                flat = extents;
                 self.is_mappable = false;
             }
             DiskFormat::Qcow2 if path.is_file() => qcow2::check_layer(&file)?,
@@ -178,8 +183,9 @@ impl LocalDisk {
         }
         if self.layers.is_empty() {
             let size = size.or(info["virtual-size"].as_u64()).filter(|size| *size > 0);
-            (self.format, self.size_bytes, self.flat) =
-                (format, size.ok_or_else(|| damaged("it is empty"))?, flat);
+            self.size_bytes = size.ok_or_else(|| damaged("it is empty"))?;
+            self.format = format;
+            self.flat = flat;
         }
         self.layers.push((path.into(), length));
         match backing.map(PathBuf::from) {
@@ -215,7 +221,8 @@ impl LocalDisk {
         Ok(vec![Extent::whole(&target, self.size_bytes)])
     }
 
-    /// `None` if some data cannot be read in place.
+    /// Locates the disk's data in its files with `qemu-img map`. Returns `None` if some data cannot be read
+    /// in place.
     fn map(&self) -> Result<Option<Vec<Extent>>, ImportError> {
         if !self.is_mappable {
             return Ok(None);
@@ -223,7 +230,8 @@ impl LocalDisk {
         let entries: Vec<MapEntry> = report(&["map"], self.format, self.path())
             .map_err(|error| error.in_file(&self.path().display()))?;
         let mut extents = Vec::new();
-        // QEMU reports what a truncated file lacks as zeros. The tables of a qcow2 file have been checked.
+        // QEMU reports the missing part of a truncated file as zeros, so zero ranges that have an offset must
+        // be checked too. The tables of a qcow2 file have already been checked.
         let has_data =
             |entry: &MapEntry| !entry.zero || (entry.offset.is_some() && self.format != DiskFormat::Qcow2);
         for entry in entries.into_iter().filter(has_data) {
@@ -260,7 +268,8 @@ impl LocalDisk {
     }
 }
 
-/// Refuses a raw file that is shorter than its partitions. A block device cannot have been cut.
+/// Rejects a raw file that is shorter than its partitions. Block devices are not checked, because they cannot
+/// be truncated.
 pub(crate) fn check_raw(path: &Path) -> Result<(), ImportError> {
     if path.is_file() {
         let (file, length) = open_file(path, None)?;
@@ -334,7 +343,8 @@ fn is_being_written(file: &File) -> bool {
     fcntl(file, FcntlArg::F_OFD_GETLK(&mut lock)).is_ok() && lock.l_type != F_UNLCK as i16
 }
 
-/// The size of the disk, and its extents if all are flat. Lines are `ACCESS SECTORS TYPE "FILE" OFFSET` ("Virtual Disk Format 5.0").
+/// Parses a vmdk descriptor. Returns the size of the disk, and its extents if all of them are flat. Extent
+/// lines have the form `ACCESS SECTORS TYPE "FILE" OFFSET` (see "Virtual Disk Format 5.0").
 fn vmdk_extents(descriptor: &Path, roots: Roots<'_>) -> Result<(u64, Option<Vec<Extent>>), ImportError> {
     let mut text = text::read(descriptor)?.unwrap_or_default();
     // QEMU rewrites the text in place. If its random CID gets shorter, a few old bytes remain after the terminating NUL.
@@ -397,7 +407,8 @@ fn vmdk_extents(descriptor: &Path, roots: Roots<'_>) -> Result<(u64, Option<Vec<
     Ok((size, is_flat.then_some(flat)))
 }
 
-/// QEMU reads zeros past the end of a file, and its own check sees only where a grain begins.
+/// Rejects a sparse extent file that ends inside a grain. QEMU would read zeros past the end, and its own
+/// check only looks at where a grain begins.
 fn check_vmdk_extent(extent: &Value, roots: Roots<'_>) -> Result<(), ImportError> {
     let path = Path::new(extent["filename"].as_str().unwrap_or_default());
     let (file, length) = open_file(path, roots)?;
@@ -419,7 +430,7 @@ fn check_vmdk_extent(extent: &Value, roots: Roots<'_>) -> Result<(), ImportError
     Ok(())
 }
 
-/// The parent has not been checked yet, so it is not opened.
+/// Runs `qemu-img check` with the backing file disabled, because the parent has not been checked yet.
 fn check_vmdk_tables(path: &Path) -> Result<(), ImportError> {
     let image = serde_json::json!({ "driver": "vmdk", "backing": null, "file": { "driver": "file", "filename": path.to_string_lossy() } });
     qemu_img(&["check", &format!("json:{image}")], DiskFormat::Vmdk, &[]).map(drop)

@@ -1,4 +1,4 @@
-//! Reads lzop files, in which Proxmox VE wrote its backups before zstd.
+//! Decompresses lzop files, which Proxmox VE used for backups before zstd.
 //!
 //! The LZO1X instructions are described in Linux's `Documentation/staging/lzo.rst`.
 
@@ -13,7 +13,7 @@ const ADLER32: usize = 1;
 const CRC32: usize = 0x100;
 const CHECKSUMS_OF_COMPRESSED: usize = 0x202;
 const HEADER_CRC32: usize = 0x1000;
-/// An extra field, several parts, or a filter.
+/// Flags of unsupported features: an extra header field, multiple parts, or a filter.
 const UNSUPPORTED: usize = 0x40 | 0x400 | 0x800;
 
 pub(crate) fn decompress(source: &mut dyn BufRead, sink: &mut Sink<'_>) -> Result<(), ImportError> {
@@ -53,7 +53,8 @@ fn checksum(is_crc: bool, data: &[u8]) -> usize {
     }) as usize
 }
 
-/// Three versions, method, level, flags, mode, time and name, as since lzop 0.94. Returns the flags.
+/// Reads the file header and returns its flags. Since lzop 0.94 the header has three version numbers, then
+/// the method, level, flags, mode, time and name.
 fn header(source: &mut dyn BufRead) -> io::Result<usize> {
     let magic = bytes(source, MAGIC.len())?;
     let mut header = bytes(source, 25)?;
@@ -69,6 +70,7 @@ fn header(source: &mut dyn BufRead) -> io::Result<usize> {
     Ok(flags)
 }
 
+/// Reads, decompresses and verifies one block. Returns `None` at the end marker.
 fn block(source: &mut dyn BufRead, flags: usize) -> io::Result<Option<Vec<u8>>> {
     let size = number(source)?;
     if size == 0 {
@@ -83,6 +85,7 @@ fn block(source: &mut dyn BufRead, flags: usize) -> io::Result<Option<Vec<u8>>> 
         sums.push((kind == CRC32, number(source)?));
     }
     let data = if stored < size {
+        // Skip the checksums of the compressed data. Those of the decompressed data are verified below.
         bytes(
             source,
             4 * (flags & CHECKSUMS_OF_COMPRESSED).count_ones() as usize,
@@ -100,7 +103,8 @@ fn byte(input: &mut &[u8]) -> Option<usize> {
     input.split_off_first().map(|byte| usize::from(*byte))
 }
 
-/// The length in the bits `mask` of an instruction. Zero continues in the next bytes.
+/// Decodes the length in the `mask` bits of an instruction. If those bits are zero, the length is encoded in
+/// the following bytes.
 fn length(input: &mut &[u8], instruction: usize, mask: usize) -> Option<usize> {
     if instruction & mask != 0 {
         return Some(instruction & mask);
@@ -110,6 +114,7 @@ fn length(input: &mut &[u8], instruction: usize, mask: usize) -> Option<usize> {
     zeros.checked_mul(255)?.checked_add(mask + byte(input)?)
 }
 
+/// Decompresses one LZO1X block of `size` bytes. Returns `None` if the input is malformed.
 fn lzo1x(mut input: &[u8], size: usize) -> Option<Vec<u8>> {
     const FAR: usize = 16 << 10;
     let input = &mut input;
@@ -122,6 +127,8 @@ fn lzo1x(mut input: &[u8], size: usize) -> Option<Vec<u8>> {
     loop {
         output.extend_from_slice(input.split_off(..literals)?);
         let code = byte(input)?;
+        // Decode a match: its length, its distance, and the value whose low two bits give the number of
+        // literals that follow. The meaning of codes below 16 depends on how many literals were just copied.
         let (mut count, distance, low_bits) = match (code, literals) {
             (0..16, 0) => {
                 literals = 3 + length(input, code, 15)?;
@@ -137,6 +144,7 @@ fn lzo1x(mut input: &[u8], size: usize) -> Option<Vec<u8>> {
                 };
                 let count = 2 + length(input, code, mask)?;
                 let word = byte(input)? | byte(input)? << 8;
+                // A distance of exactly 16 KiB marks the end of the stream.
                 if base == FAR && word >> 2 == 0 {
                     return (output.len() == size && input.is_empty()).then_some(output);
                 }
@@ -148,6 +156,7 @@ fn lzo1x(mut input: &[u8], size: usize) -> Option<Vec<u8>> {
             .len()
             .checked_sub(distance)
             .filter(|_| output.len() + count <= size)?;
+        // A match may overlap its own output, so copy it in steps.
         while count > 0 {
             let step = count.min(output.len() - start);
             output.extend_from_within(start..start + step);

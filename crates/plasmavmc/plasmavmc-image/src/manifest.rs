@@ -1,4 +1,4 @@
-//! The manifest and the chunked files of an OVF package (DMTF DSP0243, sections 5.1 and 7.1).
+//! Verifies the manifest of an OVF package and joins its chunked files (DMTF DSP0243, sections 5.1 and 7.1).
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -15,7 +15,7 @@ use crate::{ImportError, unpack};
 
 const CHUNK_DIGITS: usize = 9;
 
-/// The file that `NAME.000000001` is a chunk of, and its number.
+/// Splits a chunk name such as `NAME.000000001` into the file name and the chunk number.
 pub(crate) fn chunk_of(name: &str) -> Option<(&str, usize)> {
     let (file, number) = name
         .rsplit_once('.')
@@ -23,10 +23,11 @@ pub(crate) fn chunk_of(name: &str) -> Option<(&str, usize)> {
     Some((file, number.parse().ok()?))
 }
 
-/// Other archives than OVF packages pass unchanged.
+/// Verifies the members against the manifest and joins chunked files. An archive that is not an OVF package
+/// is returned unchanged.
 pub(crate) fn verify_and_join(job: &Job<'_>, members: Vec<Member>) -> Result<Vec<Member>, ImportError> {
     let text_of = |ending| {
-        // macOS adds a `._NAME` for each file.
+        // Ignore the `._NAME` companion that macOS adds for each file.
         let is_it =
             |name: &str| name.to_ascii_lowercase().ends_with(ending) && !base_name(name).starts_with("._");
         members
@@ -81,7 +82,8 @@ pub(crate) fn verify_and_join(job: &Job<'_>, members: Vec<Member>) -> Result<Vec
     Ok(whole)
 }
 
-/// Lines are `SHA256(disk.vmdk)= HEX`, with spaces as exporters like them.
+/// Checks a member against its digest in the manifest. Lines have the form `SHA256(disk.vmdk)= HEX`, and the
+/// whitespace varies between exporters.
 fn verify(job: &Job<'_>, manifest: &str, member: &Member) -> Result<(), ImportError> {
     const HINT: &str =
         "download or export it again; if you have edited that file, remove its line from the .mf file";

@@ -1,4 +1,4 @@
-//! Stands in for `sandbox.rs` on the systems that run only the CLI.
+//! Stub that replaces `sandbox.rs` on systems other than Linux, which run only the CLI.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -1,8 +1,9 @@
 //! Checks a qcow2 file before any guest or tool opens it.
 //!
-//! A qcow2 file may name a backing file or an external data file, which QEMU would then read from the host. And QEMU
-//! reads zeros past the end of a file, so a truncated image opens without complaint. The layout is QEMU's
-//! `docs/interop/qcow2.txt`; numbers are big-endian.
+//! A qcow2 file may name a backing file or an external data file, which QEMU would then read from the host.
+//! QEMU also reads zeros past the end of a file, so it opens a truncated image without an error.
+//!
+//! The layout is specified in QEMU's `docs/interop/qcow2.txt`. Numbers are big-endian.
 
 use std::fs::File;
 
@@ -10,6 +11,7 @@ use crate::ImportError;
 use crate::bytes::{SECTOR, be32, be64, read_at};
 
 const HEAD_BYTES: u64 = 4096;
+/// Constants that end in `_AT` are the byte offsets of header fields.
 const VERSION_AT: usize = 4;
 const BACKING_FILE_OFFSET_AT: usize = 8;
 const CLUSTER_BITS_AT: usize = 20;
@@ -21,7 +23,7 @@ const REFCOUNT_TABLE_OFFSET_AT: usize = 48;
 const REFCOUNT_TABLE_CLUSTERS_AT: usize = 56;
 const INCOMPATIBLE_FEATURES_AT: usize = 72;
 const HEADER_LENGTH_AT: usize = 100;
-/// "The image file is corrupt": QEMU itself refuses to write to it.
+/// The feature bit that marks an image as corrupt. QEMU refuses to write to such an image.
 const CORRUPT: u64 = 1 << 1;
 const EXTERNAL_DATA_FILE: u64 = 1 << 2;
 const EXTENDED_L2: u64 = 1 << 4;
@@ -43,7 +45,7 @@ struct Header {
     size: u64,
     cluster_bits: u64,
     extended_l2: bool,
-    /// Offset and length.
+    /// Offset and length in bytes, as for `refcount_table`.
     l1_table: (u64, u64),
     refcount_table: (u64, u64),
 }
@@ -66,7 +68,7 @@ pub(crate) fn check(file: &File) -> Result<u64, ImportError> {
     Ok(header.size)
 }
 
-/// As [`check`], for a layer that may have a backing file.
+/// Like [`check`], but for a layer, which may have a backing file.
 pub(crate) fn check_layer(file: &File) -> Result<(), ImportError> {
     let mut head = read_at(file, 0, HEAD_BYTES)?;
     head.iter_mut()
@@ -131,7 +133,8 @@ fn parse_header(head: &[u8]) -> Result<Header, ImportError> {
     Ok(header)
 }
 
-/// Walks the header extensions; each is a type, a length and data padded to 8 bytes, and type 0 ends them.
+/// Returns whether a header extension names an external data file. Each extension is a type, a length and
+/// data padded to 8 bytes. Type 0 ends the list.
 fn names_data_file(head: &[u8], header_length: u64) -> bool {
     let mut at = header_length as usize;
     // QEMU writes no extension beyond the first 4 KiB, and ignores this one unless the feature bit is set.
@@ -145,7 +148,7 @@ fn names_data_file(head: &[u8], header_length: u64) -> bool {
     false
 }
 
-/// Checks that every table and every cluster of the disk lies inside the file.
+/// Checks that every table and every cluster of the disk is within the file.
 fn check_complete(file: &File, header: &Header) -> Result<(), ImportError> {
     let file_bytes = file.metadata()?.len();
     let require = |offset: u64, length: u64| {
@@ -179,7 +182,7 @@ fn check_complete(file: &File, header: &Header) -> Result<(), ImportError> {
             continue;
         }
         let l2_table = table((l1_entry & OFFSET_MASK, cluster))?;
-        // Without this a small file could name one table millions of times.
+        // Bound the work: otherwise a small file could refer to the same table millions of times.
         tables += 1;
         if tables > file_bytes / cluster {
             return Err(damaged("its tables overlap"));
@@ -193,7 +196,7 @@ fn check_complete(file: &File, header: &Header) -> Result<(), ImportError> {
     Ok(())
 }
 
-/// Offset and least length of the bytes that an L2 entry refers to.
+/// Returns the offset and minimum length of the bytes that an L2 entry refers to.
 fn stored_range(entry: &[u64], cluster_bits: u64) -> (u64, u64) {
     let cluster = 1 << cluster_bits;
     match *entry {
@@ -327,7 +330,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_judged_without_a_panic(
+        fn arbitrary_bytes_never_cause_a_panic(
             changes in prop::collection::vec((8..1536_usize, any::<u8>()), 0..40),
             length in 0..2048_usize,
         ) {

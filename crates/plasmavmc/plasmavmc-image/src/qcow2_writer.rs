@@ -18,17 +18,17 @@ use crate::bytes::{SECTOR, is_zero};
 const CLUSTER_BITS: u32 = 16;
 const CLUSTER_LEN: usize = 1 << CLUSTER_BITS;
 const CLUSTER: u64 = 1 << CLUSTER_BITS;
-/// Entries of 8 bytes in one cluster.
+/// Number of 8-byte table entries in one cluster.
 const ENTRIES: u64 = CLUSTER / 8;
-/// Refcounts of 16 bits in one cluster.
+/// Number of 16-bit refcounts in one cluster.
 const REFCOUNTS: u64 = CLUSTER / 2;
 /// Marks a cluster whose refcount is exactly one.
 const COPIED: u64 = 1 << 63;
 /// Marks a cluster that reads as zeros, whatever the backing file has.
 const ZERO: u64 = 1;
-/// Where the name of the backing file is: after the header and its extensions.
+/// Offset of the backing file's name, after the header and its extensions.
 const BACKING_AT: u64 = 128;
-/// Bounds the L1 table, which is kept in memory.
+/// Maximum disk size. It bounds the L1 table, which is kept in memory.
 const MAX_SIZE: u64 = 64 << 40;
 
 /// A qcow2 file that is being written.
@@ -43,7 +43,7 @@ pub struct Qcow2Writer {
     /// The entries for all L2 tables before the current one.
     l1: Vec<u64>,
     l2: Vec<u64>,
-    /// Empty: there is no backing file.
+    /// The backing file's name, or empty if there is none.
     backing: String,
 }
 
@@ -56,10 +56,10 @@ fn big_endian(entries: &[u64]) -> Vec<u8> {
 }
 
 impl Qcow2Writer {
-    /// Begins a disk of `size_bytes`, rounded up to whole sectors, in an empty file.
+    /// Starts writing a disk of `size_bytes`, rounded up to whole sectors, to an empty file.
     ///
     /// # Errors
-    /// If the size is zero or above 64 TiB.
+    /// Fails if the size is zero or above 64 TiB.
     pub fn new(file: File, size_bytes: u64) -> io::Result<Self> {
         if !(1..=MAX_SIZE).contains(&size_bytes) {
             return Err(invalid(format!("invalid disk size of {size_bytes} bytes")));
@@ -75,7 +75,8 @@ impl Qcow2Writer {
         })
     }
 
-    /// Leaves all that is not written to a qcow2 backing file, whose name has at most 1023 bytes.
+    /// Sets a qcow2 backing file, from which all unwritten ranges are read. The name must not exceed 1023
+    /// bytes.
     #[must_use]
     pub fn backed_by(self, backing: String) -> Self {
         Self { backing, ..self }
@@ -87,10 +88,11 @@ impl Qcow2Writer {
         self.end
     }
 
-    /// Writes `data` at `offset`, which is a multiple of 64 KiB and lies after everything written before.
+    /// Writes `data` at `offset`, which must be a multiple of 64 KiB and come after everything written
+    /// before.
     ///
     /// # Errors
-    /// If the range is misaligned, out of order or outside the disk, or the file cannot be written.
+    /// Fails if the range is misaligned, out of order or outside the disk, or if the file cannot be written.
     pub fn write(&mut self, offset: u64, data: &[u8]) -> io::Result<()> {
         self.advance(offset, data.len() as u64)?;
         for (index, cluster) in (offset / CLUSTER..).zip(data.chunks(CLUSTER_LEN)) {
@@ -102,7 +104,7 @@ impl Qcow2Writer {
     /// Writes `length` zeros.
     ///
     /// # Errors
-    /// As [`Self::write`].
+    /// Fails in the same cases as [`Self::write`].
     pub fn write_zeros(&mut self, offset: u64, length: u64) -> io::Result<()> {
         self.advance(offset, length)?;
         (offset / CLUSTER..self.next_offset.div_ceil(CLUSTER)).try_for_each(|index| self.put(index, None))
@@ -120,7 +122,7 @@ impl Qcow2Writer {
         Ok(())
     }
 
-    /// Maps a cluster; `None` is one of zeros.
+    /// Stores and maps the guest cluster `index`. `None` stands for a cluster of zeros.
     fn put(&mut self, index: u64, cluster: Option<&[u8]>) -> io::Result<()> {
         if cluster.is_none() && self.backing.is_empty() {
             return Ok(());
@@ -137,9 +139,6 @@ impl Qcow2Writer {
     }
 
     /// Writes the tables and the header, and syncs the file.
-    ///
-    /// # Errors
-    /// If the file cannot be written.
     pub fn finish(mut self) -> io::Result<()> {
         let l1_entries = self.size_bytes.div_ceil(CLUSTER * ENTRIES);
         self.close_tables_before(l1_entries)?;
@@ -159,7 +158,7 @@ impl Qcow2Writer {
             self.file.write_all_at(b"\xe2\x79\x2a\xca\0\0\0\x05qcow2", 104)?;
             self.file.write_all_at(self.backing.as_bytes(), BACKING_AT)?;
         }
-        // Fields of 32 bits are paired.
+        // The header is written as 64-bit words, so adjacent 32-bit fields share a word.
         let header = [
             u64::from_be_bytes(*b"QFI\xfb\0\0\0\x03"),
             if backing_len > 0 { BACKING_AT } else { 0 },
@@ -209,7 +208,7 @@ fn write_behind(file: &File, old_end: u64, end: u64) {
     use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
     const STEP: u64 = 8 << 20;
     if old_end / STEP != end / STEP {
-        // Only advice; the sync reports write errors.
+        // This call is only advisory. The final sync reports write errors.
         let _ = posix_fadvise(
             file,
             end.saturating_sub(8 * STEP).cast_signed(),
@@ -219,7 +218,8 @@ fn write_behind(file: &File, old_end: u64, end: u64) {
     }
 }
 
-/// The refcount blocks and the clusters of the refcount table that count `used` clusters and themselves.
+/// Returns the number of refcount blocks and of refcount table clusters that are needed to cover `used`
+/// clusters and themselves.
 fn refcount_clusters(used: u64) -> (u64, u64) {
     let mut blocks = 1_u64;
     loop {

@@ -1,8 +1,10 @@
 //! Runs `qemu-img` on an untrusted file with as little privilege as the host allows.
 //!
-//! Always: limits on memory, file size, open files and time; no capabilities to gain; an empty environment; killed with
-//! the server. Where the server may change its user: as `nobody`. Where the kernel has Landlock: no file but its input,
-//! its output and the system's programs and libraries, and (Linux 6.7) no TCP.
+//! - The child always has limits on memory, file size, open files and time. It has an empty environment,
+//!   cannot gain privileges, and is killed when the server exits.
+//! - If the server may change its user, the child runs as `nobody`.
+//! - If the kernel has Landlock, the child can open only its input, its output and the system's programs and
+//!   libraries. From Linux 6.7 it also cannot use TCP.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read};
@@ -53,7 +55,7 @@ pub(crate) fn qemu_img(
     if stderr.contains("No space left on device") || stderr.contains("Disk quota exceeded") {
         return Err(io::Error::from(io::ErrorKind::StorageFull).into());
     }
-    // A failure of the launcher, the dynamic linker or the sandbox itself is not a verdict on the image.
+    // A failure of the launcher, the dynamic linker or the sandbox must not be reported as a damaged image.
     let message = stderr.lines().find_map(|line| line.strip_prefix("qemu-img: "));
     let is_environment = |message: &str| {
         message.ends_with("Permission denied") || message.ends_with("No such file or directory")
@@ -115,8 +117,9 @@ fn run(
     output.set_permissions(Permissions::from_mode(0o666))?;
     let (sender, receiver) = std::sync::mpsc::sync_channel(1);
     let (finished, stderr) = thread::scope(|scope| {
-        // Landlock restricts a thread and its children for good, so the child starts from a thread of its own. That
-        // thread must outlive it, because the parent-death signal follows the thread.
+        // Landlock restricts a thread and its children irreversibly, so the child is spawned from a dedicated
+        // thread. That thread must outlive the child, because the parent-death signal is sent when the thread
+        // exits.
         let launcher = scope.spawn(move || -> io::Result<String> {
             restrict_thread(programs, input, output).map_err(io::Error::other)?;
             let mut child = command()?
@@ -158,7 +161,8 @@ fn wait(job: &Job<'_>, mut child: Child) -> Result<ExitStatus, ImportError> {
     }
 }
 
-/// Does as much as the kernel supports, which may be nothing.
+/// Applies the Landlock rules to the calling thread, as far as the kernel supports them. On a kernel without
+/// Landlock this does nothing.
 fn restrict_thread(programs: &[PathBuf], input: &File, output: &File) -> Result<(), RulesetError> {
     let abi = ABI::V6;
     let system = SYSTEM_PATHS
@@ -192,7 +196,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let secret = directory.path().join("secret");
         fs::write(&secret, "secret").unwrap();
-        // Open to all, so that only Landlock stands in the way.
+        // Make the file world-readable, so that only Landlock blocks access.
         fs::set_permissions(directory.path(), Permissions::from_mode(0o755)).unwrap();
         fs::set_permissions(&secret, Permissions::from_mode(0o644)).unwrap();
         let options = Options {
@@ -206,7 +210,8 @@ mod tests {
             cancelled: &AtomicBool::new(false),
         };
         let job = Job::new(&options);
-        let ((_, input), (path, output)) = (job.scratch_file().unwrap(), job.scratch_file().unwrap());
+        let (_, input) = job.scratch_file().unwrap();
+        let (path, output) = job.scratch_file().unwrap();
         run(
             &job,
             "bash",

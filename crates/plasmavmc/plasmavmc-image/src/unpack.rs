@@ -14,21 +14,22 @@ use crate::detect::{Content, Packing, detect};
 use crate::job::Job;
 use crate::{ImportError, StoredFormat, lzop, manifest};
 
-/// Memory for a decoder's dictionary. `xz -9` needs 65 MiB and `zstd --long` 128 MiB.
+/// Maximum memory for a decoder's dictionary. `xz -9` needs 65 MiB and `zstd --long` 128 MiB.
 const MAX_WINDOW_KIB: u32 = 256 << 10;
-/// A skipped member of this size could have been data that the uploader wanted.
+/// A skipped member of at least this size causes a warning, because it may hold data that the uploader wanted
+/// to import.
 const NOTABLE_MEMBER_BYTES: u64 = 1 << 20;
-/// Most members that a message names.
+/// Maximum number of members listed in a message.
 const MAX_NAMED: usize = 5;
 
-/// A file that is not packed.
+/// A file with all compression and archive layers removed.
 pub(crate) struct Unpacked {
     pub(crate) path: PathBuf,
     pub(crate) content: Content,
-    /// What was removed, outermost first.
+    /// The formats that were removed, outermost first.
     pub(crate) layers: Vec<&'static str>,
     pub(crate) warnings: Vec<String>,
-    /// The rest of the OVA that it is the root disk of.
+    /// If this is the root disk of an OVA, the rest of that OVA.
     pub(crate) appliance: Option<Appliance>,
 }
 
@@ -53,7 +54,8 @@ pub(crate) fn unpack(job: &Job<'_>, path: PathBuf, depth: usize) -> Result<Unpac
     Ok(inner)
 }
 
-/// Opens a file for the last time. The space of a scratch file is free again as soon as it has been closed.
+/// Opens a file and, if it is in the work directory, unlinks it, so that its space is freed when it is
+/// closed.
 pub(crate) fn take(job: &Job<'_>, path: &Path) -> io::Result<BufReader<File>> {
     let file = File::open(path)?;
     if path.starts_with(job.options.work_dir) {
@@ -62,7 +64,7 @@ pub(crate) fn take(job: &Job<'_>, path: &Path) -> io::Result<BufReader<File>> {
     Ok(BufReader::new(file))
 }
 
-/// Reads a piece of decompressed data to its end.
+/// A callback that consumes one stream of decompressed data to its end.
 pub(crate) type Sink<'a> = dyn FnMut(&mut dyn Read) -> Result<(), ImportError> + 'a;
 
 pub(crate) fn decompress(
@@ -91,7 +93,7 @@ pub(crate) fn decompressed(
     output.finish()
 }
 
-/// The files of a tar or zip archive.
+/// Extracts and unpacks the files of a tar or zip archive.
 pub(crate) fn members(
     job: &Job<'_>,
     packing: Packing,
@@ -131,7 +133,8 @@ fn bzip2(source: BufReader<File>, sink: &mut Sink<'_>) -> Result<(), ImportError
     sink(&mut bzip2::bufread::MultiBzDecoder::new(source))
 }
 
-/// Any number of members (RFC 1952 section 2.2), then zeros, as `tar` pads its output on a pipe.
+/// Decompresses any number of gzip members (RFC 1952 section 2.2). Trailing zeros are allowed, because `tar`
+/// pads its output when it writes to a pipe.
 fn gzip(mut source: BufReader<File>, sink: &mut Sink<'_>) -> Result<(), ImportError> {
     while source.fill_buf()?.first().is_some_and(|byte| *byte != 0) {
         sink(&mut flate2::bufread::GzDecoder::new(&mut source))?;
@@ -152,7 +155,7 @@ fn gzip(mut source: BufReader<File>, sink: &mut Sink<'_>) -> Result<(), ImportEr
     }
 }
 
-/// Any number of frames, some of them skippable (RFC 8878 section 3.1).
+/// Decompresses any number of zstd frames, ignoring skippable ones (RFC 8878 section 3.1).
 fn zstd(mut source: BufReader<File>, sink: &mut Sink<'_>) -> Result<(), ImportError> {
     let damaged = |detail: &str| ImportError::damaged("zstd", detail);
     while !source.fill_buf()?.is_empty() {
@@ -184,7 +187,8 @@ fn zstd(mut source: BufReader<File>, sink: &mut Sink<'_>) -> Result<(), ImportEr
     Ok(())
 }
 
-/// The root disk of an appliance, or else the one disk among an archive's members.
+/// Returns the root disk of an appliance or, without a usable OVF descriptor, the only disk among an
+/// archive's members.
 fn root_disk(job: &Job<'_>, mut files: Vec<(String, Unpacked)>) -> Result<Unpacked, ImportError> {
     let described = appliance::descriptor(&files)?;
     let mut disk = match described.map(|descriptor| appliance::assemble(descriptor?, &mut files)) {
@@ -212,7 +216,7 @@ fn root_disk(job: &Job<'_>, mut files: Vec<(String, Unpacked)>) -> Result<Unpack
     Ok(disk)
 }
 
-/// Takes the one disk out of `files`. Manifests and the like stay.
+/// Removes the only disk from `files` and returns it. Other files, such as manifests, stay in `files`.
 fn only_disk(job: &Job<'_>, files: &mut Vec<(String, Unpacked)>) -> Result<Unpacked, ImportError> {
     let is_disk = |file: &Unpacked| matches!(file.content, Content::Disk(_));
     let has_disk = files.iter().any(|(_, file)| is_disk(file));

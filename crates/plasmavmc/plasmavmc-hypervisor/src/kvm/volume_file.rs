@@ -1,5 +1,7 @@
-//! The file of a volume, while nobody has it open: made, measured, made larger. By `qemu-img`, which is refused by the
-//! image's lock where a QEMU has it open.
+//! Creates, inspects, copies and resizes the qcow2 file of a volume with `qemu-img`.
+//!
+//! These operations are for volumes that are not in use. While a QEMU process has the file open, its image
+//! lock makes `qemu-img` fail.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -13,9 +15,9 @@ use super::disk::{MAX_VIRTUAL_BYTES, inspect, qemu_img, qemu_img_until};
 use crate::space::Reserve;
 use crate::{HypervisorError, ImageFormat};
 
-/// Longest time for what touches headers only.
+/// Timeout for operations that touch only the qcow2 header.
 const LIMIT: Duration = Duration::from_secs(30);
-/// Longest time for a copy of an image.
+/// Timeout for copying an image.
 const COPY_LIMIT: Duration = Duration::from_secs(3600);
 
 fn args<'a>(words: &[&'a str], paths: &[&'a Path]) -> Vec<&'a OsStr> {
@@ -23,10 +25,10 @@ fn args<'a>(words: &[&'a str], paths: &[&'a Path]) -> Vec<&'a OsStr> {
     words.chain(paths.iter().map(|path| path.as_os_str())).collect()
 }
 
-/// The size of the disk in the file; `None` when there is no file.
+/// Returns the virtual size of the disk in bytes, or `None` if the file does not exist.
 ///
 /// # Errors
-/// When it cannot be read, or somebody has it open.
+/// Fails if the file cannot be read or another process has it open.
 pub async fn size(file: &Path) -> Result<Option<u64>, HypervisorError> {
     if !file.exists() {
         return Ok(None);
@@ -44,10 +46,13 @@ pub async fn size(file: &Path) -> Result<Option<u64>, HypervisorError> {
     })
 }
 
-/// Makes the file unless it is there: empty, or a copy of an image. Whole or not at all.
+/// Creates the volume file unless it exists, either empty or as a copy of `image`.
+///
+/// The file is written under a temporary name and then renamed, so a crash never leaves a partial volume at
+/// `file`.
 ///
 /// # Errors
-/// When the image cannot be used, or the file cannot be made.
+/// Fails if the image is unusable or the file cannot be created.
 pub async fn make(
     file: &Path,
     size_bytes: u64,
@@ -66,58 +71,55 @@ pub async fn make(
         .await
         .and_then(|()| put(&part, file));
     if made.is_err() {
-        // Nothing half-made may stay behind, least of all on a full disk.
+        // Remove the partial file, which matters most when the failure was a full disk.
         let _ = fs::remove_file(&part);
     }
     made
 }
 
-/// Makes an empty one, in the place of whatever is there.
-///
-/// # Errors
-/// When the file cannot be written.
+/// Creates an empty volume file, overwriting any existing file.
 pub async fn empty(file: &Path, size_bytes: u64) -> Result<(), HypervisorError> {
     fill(file, size_bytes, None).await
 }
 
-/// Makes `to` a copy of a volume that nobody has open, in the place of whatever is there.
+/// Copies the volume at `from`, with all its layers, into the single file `to`, overwriting any existing
+/// file.
 ///
 /// # Errors
-/// When somebody has it open, or the copy cannot be made.
+/// Fails if another process has the volume open or the copy cannot be written.
 pub async fn copy(from: &Path, to: &Path) -> Result<(), HypervisorError> {
     crate::folders::remove_file(to)?;
     Reserve::new(to).check(super::layers::largest_layer_bytes(from)?)?;
-    // The block graph bounds the layers' caches.
+    // Open the source as an explicit block graph, because that limits the cache size of each layer.
     let mut source = super::layers::blockdev("source", from, None)?;
     source["read-only"] = true.into();
     convert(Path::new(&format!("json:{source}")), ImageFormat::Qcow2, to).await
 }
 
-/// Stops at the reserve of free space, and leaves no partial copy.
+/// Converts `from` to a qcow2 file. Aborts when free space falls to the reserve, and removes the partial copy
+/// on failure.
 async fn convert(from: &Path, format: ImageFormat, to: &Path) -> Result<(), HypervisorError> {
     let words = ["convert", "-q", "-f", format.as_str(), "-O", "qcow2", "--"];
     let copied = qemu_img_until(&args(&words, &[from, to]), COPY_LIMIT, Reserve::new(to).reached()).await;
     if copied.is_err() {
-        // The first error is the one that matters.
+        // Ignore a cleanup failure so that the original error is reported.
         let _ = fs::remove_file(to);
     }
     copied.map(drop)
 }
 
-/// Puts a whole file in its place.
-///
-/// # Errors
-/// When it cannot be synced or moved.
+/// Syncs the completed file `part` and atomically renames it to `file`.
 pub fn put(part: &Path, file: &Path) -> Result<(), HypervisorError> {
     durable::rename(part, file).map_err(HypervisorError::io("make", file))
 }
 
+/// Writes a new volume to `part`: empty, or a copy of `image` that is grown to `size_bytes`.
 async fn fill(
     part: &Path,
     size_bytes: u64,
     image: Option<(&Path, ImageFormat)>,
 ) -> Result<(), HypervisorError> {
-    // What an earlier attempt has left is overwritten.
+    // `qemu-img` overwrites any file that an earlier attempt left behind.
     let size = size_bytes.to_string();
     match image {
         None => {
@@ -136,10 +138,10 @@ async fn fill(
     }
 }
 
-/// Makes it larger.
+/// Grows the virtual size of the volume to `size_bytes`.
 ///
 /// # Errors
-/// When somebody has it open, or the file cannot be changed.
+/// Fails if another process has the file open or the file cannot be written.
 pub async fn grow(file: &Path, size_bytes: u64) -> Result<(), HypervisorError> {
     let size = size_bytes.to_string();
     let mut resize = args(&["resize", "-q", "-f", "qcow2", "--"], &[file]);

@@ -1,7 +1,8 @@
-//! Volumes of a QEMU: how they are named there, and what its monitor is asked about them.
+//! Names the block nodes and devices of volumes in QEMU, and hot-plugs, unplugs and resizes volumes over QMP.
 //!
-//! Each step finds what earlier ones have left: a node without a device (the end of the owner between the two), a
-//! device that the guest has not let go of yet.
+//! Plugging and unplugging start by querying QEMU, so they can resume from a partial state: a block node
+//! without a device (the agent exited between adding the two), or a device that the guest has not released
+//! yet.
 
 use std::cmp::Reverse;
 use std::path::Path;
@@ -13,14 +14,16 @@ use super::{buses, layers, ports};
 use crate::rbd::EraseKey;
 use crate::{DiskId, HypervisorError, PluggedDisk, VolumeDisk};
 
-/// A node's name has at most 31 characters and begins with a letter: a UUID in base 32 and a letter.
+/// Length of a volume's node name: one letter, then the UUID in base 32. QEMU requires a node name to start
+/// with a letter and to have at most 31 characters.
 const NAME_CHARS: usize = 27;
 const BASE_32: &[u8; 32] = b"0123456789abcdefghijklmnopqrstuv";
-/// QEMU's words for a device that the guest has been asked for and has not let go of.
+/// QEMU's error text when an unplug was already requested and the guest has not released the device yet.
 pub(super) const ASKED_ALREADY: &str = "already in the process of unplug";
-/// For a SATA disk, which stays like one that the guest does not release.
+/// QEMU's error text for unplugging a SATA disk. The disk stays attached, as if the guest had not released
+/// it.
 const NO_HOTPLUG: &str = "does not support hotplugging";
-/// And for a node whose device has gone from the guest a moment ago.
+/// QEMU's error text for deleting a block node whose device was removed only a moment ago.
 const STILL_HELD: &str = "is in use";
 
 /// The name of a volume's block node.
@@ -38,7 +41,8 @@ pub(super) fn node_name(id: &DiskId) -> String {
     std::iter::once('v').chain(digits.into_iter().rev()).collect()
 }
 
-/// The volume of a block node or device, if it is one's.
+/// Parses the volume id from a block node name (prefix `v`) or device name (prefix `d`). Returns `None` for
+/// any other name.
 pub(super) fn volume_of(name: &str, letter: char) -> Option<DiskId> {
     let digits = name.strip_prefix(letter).filter(|_| name.len() == NAME_CHARS)?;
     let mut number: u128 = 0;
@@ -70,10 +74,11 @@ pub(super) fn device(disk: &VolumeDisk, port: &str) -> Value {
     )
 }
 
-/// What the monitor says of volumes.
+/// The volumes that QEMU reports over QMP.
 pub(super) struct Seen {
-    /// Nodes with the sizes of their disks.
+    /// Volumes that have a block node, with their virtual size in bytes.
     pub(super) nodes: Vec<(DiskId, u64)>,
+    /// Volumes that have a guest device.
     pub(super) devices: Vec<DiskId>,
 }
 
@@ -102,7 +107,8 @@ impl KvmMachine {
             .iter()
             .filter_map(|device| volume_of(device, 'd'))
             .collect();
-        // The device of a root disk that has become a volume is not named after it.
+        // A root disk that was converted to a volume keeps its old device, which is not named after the
+        // volume.
         if let Some(boot) = self
             .spec()
             .boot_volume
@@ -124,7 +130,7 @@ impl KvmMachine {
         Ok(disks.collect())
     }
 
-    /// A port that nothing is plugged into.
+    /// Returns an unused SCSI target if the next volume belongs on SCSI, or else an unused PCIe root port.
     async fn free_port(&mut self, plugged: &[DiskId]) -> Result<String, HypervisorError> {
         if let Some(port) = self.free_scsi_port(plugged).await? {
             return Ok(port);
@@ -155,12 +161,15 @@ impl KvmMachine {
             Err(error) => Err(error),
         };
         if plugged.is_err() {
-            // Nothing half-made stays open; the first error is the one that matters.
+            // Close the node again. Ignore a cleanup failure so that the original error is reported.
             let _ = self.ask("blockdev-del", json!({ "node-name": name })).await;
         }
         plugged
     }
 
+    /// Performs the next step of an unplug: requests removal of the device or, once the device is gone,
+    /// closes the block nodes and revokes QEMU's access to the files. `Ok` does not mean that the unplug is
+    /// complete.
     pub(super) async fn unplug_disk(&mut self, id: &DiskId) -> Result<(), HypervisorError> {
         let seen = self.seen().await?;
         if seen.devices.contains(id) {

@@ -9,9 +9,10 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::HypervisorError;
 
-/// QEMU's configuration file, in the VM's directory.
+/// The Ceph configuration file that QEMU reads, in the VM's directory.
 const GUEST_CONFIG: &str = "ceph.conf";
-/// How long a client looks for a monitor. Ceph's default is five minutes, during which QEMU's main loop would be blocked.
+/// Timeout for connecting to a monitor. Ceph's default is five minutes, during which QEMU's main loop would
+/// be blocked.
 const CONNECT_TIMEOUT_S: u32 = 8;
 
 /// How a node reaches its Ceph pool.
@@ -89,7 +90,8 @@ impl CephConfig {
         }
     }
 
-    /// The user's `config_file`, followed by the settings and the key. It is read anew each time, so a rotated key needs no restart.
+    /// Returns a client configuration: the contents of `config_file`, followed by these settings and the key.
+    /// The files are read on every call, so a rotated key needs no restart.
     pub(super) fn render(&self) -> Result<String, HypervisorError> {
         let mut text = match &self.config_file {
             Some(path) => {
@@ -100,7 +102,7 @@ impl CephConfig {
         let key = fs::read_to_string(&self.keyring)
             .and_then(|keyring| key_of(&keyring, &self.user))
             .map_err(HypervisorError::io("read the Ceph keyring", &self.keyring))?;
-        // The user's own section overrides `[client]` and `[global]`.
+        // The `[client.USER]` section overrides `[client]` and `[global]`.
         text.push_str(&format!(
             "\n[client.{}]\nkey = {key}\nkeyring =\nauth_client_required = cephx\n\
              client_mount_timeout = {CONNECT_TIMEOUT_S}\nlog_file =\nadmin_socket =\n",
@@ -115,13 +117,13 @@ impl CephConfig {
     /// Writes the configuration for the QEMU of the VM in `directory`.
     pub(super) fn write_guest_config(&self, directory: &Path) -> Result<PathBuf, HypervisorError> {
         let path = directory.join(GUEST_CONFIG);
-        // In place: the file may be mounted into QEMU's sandbox already.
+        // Write in place instead of renaming, because the file may already be mounted into QEMU's sandbox.
         write_private(&path, &self.render()?).map_err(HypervisorError::io("write", &path))?;
         Ok(path)
     }
 }
 
-/// When dropped, removes the key from this VM directory, if it is there.
+/// A guard that erases the Ceph key from the given VM directory when it is dropped.
 #[derive(Debug)]
 pub(crate) struct EraseKey(pub(crate) PathBuf);
 
@@ -142,7 +144,7 @@ pub(super) fn write_private(path: &Path, text: &str) -> io::Result<()> {
     options.open(path)?.write_all(text.as_bytes())
 }
 
-/// The key of one user. Other keys in the keyring never reach QEMU.
+/// Extracts one user's key from a keyring, so that the other keys never reach QEMU.
 fn key_of(keyring: &str, user: &str) -> io::Result<String> {
     let section = format!("[client.{user}]");
     let lines = keyring.trim_start_matches('\u{feff}').lines();

@@ -1,6 +1,6 @@
 //! One RBD image: its contents, snapshots and clients.
 //!
-//! Every function fails when Ceph cannot be reached or refuses.
+//! Every operation fails if Ceph is unreachable or rejects the command.
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -18,7 +18,8 @@ use crate::{HypervisorError, ImageFormat};
 
 /// Timeout of commands whose duration depends on the image's size.
 const DATA_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
-/// Stated, so that the cluster's defaults cannot drop the exclusive lock.
+/// The image features are listed explicitly, so that the cluster's defaults cannot disable the exclusive
+/// lock.
 const FEATURES: [&str; 2] = [
     "--image-feature",
     "layering,exclusive-lock,object-map,fast-diff,deep-flatten",
@@ -59,7 +60,6 @@ impl RbdImage {
         }
     }
 
-    /// The pool that it is in.
     #[must_use]
     pub fn pool(&self) -> &RbdPool {
         &self.pool
@@ -82,7 +82,8 @@ impl RbdImage {
         self.pool.run("rbd", args, expected, TIMEOUT).await.map(drop)
     }
 
-    /// Call it only after a quick command has shown that Ceph responds.
+    /// Runs an `rbd` command with the long timeout. Call it only after a quick command has shown that Ceph
+    /// responds.
     async fn slow_rbd(&self, args: &[&str], expected: Option<Errno>) -> Result<(), HypervisorError> {
         let args = [args, &["--no-progress"]].concat();
         self.pool
@@ -151,7 +152,9 @@ impl RbdImage {
         self.rbd(&["rename", &to, &self.spec()], None).await
     }
 
-    /// The temporary image to fill; `None` if this one exists. Its name has the epoch, so that a stale holder cannot write to it.
+    /// Removes leftovers of earlier attempts and returns the temporary image to write, or `None` if this
+    /// image already exists. The temporary name includes the epoch, so that a stale holder cannot write to
+    /// it.
     async fn begin_creation(&self, epoch: u64) -> Result<Option<Self>, HypervisorError> {
         if self.size().await?.is_some() {
             return Ok(None);
@@ -160,7 +163,8 @@ impl RbdImage {
         Ok(Some(Self::new(&self.pool, format!("{}.part{epoch}", self.name))))
     }
 
-    /// Removes what interrupted creations up to `epoch` have left.
+    /// Removes the temporary images of interrupted creations up to `epoch`, after blocklisting the clients
+    /// that still have them open.
     async fn remove_parts(&self, epoch: u64) -> Result<(), HypervisorError> {
         let prefix = format!("{}.part", self.name);
         for name in self.pool.names().await? {
@@ -213,6 +217,7 @@ impl RbdImage {
 
     /// Restores the contents and the size of a snapshot. No guest may have the image open.
     pub async fn rollback(&self, snapshot: &str) -> Result<(), HypervisorError> {
+        // Check that Ceph responds before running the command with the long timeout.
         self.size().await?;
         let args = ["snap", "rollback", &self.snapshot_spec(snapshot)?];
         self.slow_rbd(&args, None).await
@@ -226,7 +231,8 @@ impl RbdImage {
         qemu_img(&args, DATA_TIMEOUT).await.map(drop)
     }
 
-    /// The addresses of the clients that have the image open. One that has been silent for 30 s is not among them.
+    /// Returns the addresses of the clients that have the image open. Ceph omits a client that has been
+    /// silent for 30 s.
     pub async fn watchers(&self) -> Result<Vec<String>, HypervisorError> {
         let args = ["status", &self.spec()];
         let status: Option<Status> = self.pool.query(&args, Some(Errno::ENOENT), TIMEOUT).await?;
@@ -240,7 +246,7 @@ impl RbdImage {
         Ok(format!("json:{}", json!({ "driver": "raw", "file": file })))
     }
 
-    /// The block node for a program that runs as the agent.
+    /// Returns the block node options for a program that runs as the agent's user.
     pub fn blockdev(&self, node_name: &str, snapshot: Option<&str>) -> Result<Value, HypervisorError> {
         let mut node = self.options(self.pool.client_config()?, snapshot);
         node["node-name"] = node_name.into();
@@ -248,7 +254,8 @@ impl RbdImage {
         Ok(node)
     }
 
-    /// The block node for the QEMU of the VM in `directory`. Hold a [`super::EraseKey`] until QEMU has opened it.
+    /// Returns the block node options for the QEMU of the VM in `directory`, and writes the key there. The
+    /// caller must hold a [`super::EraseKey`] until QEMU has opened the node.
     pub(crate) fn guest_blockdev(&self, node_name: &str, directory: &Path) -> Result<Value, HypervisorError> {
         let mut node = self.options(&self.pool.config.write_guest_config(directory)?, None);
         node["node-name"] = node_name.into();

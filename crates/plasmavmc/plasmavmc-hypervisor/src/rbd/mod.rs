@@ -1,13 +1,14 @@
-//! Ceph RBD images: managed with Ceph's commands, opened by QEMU's own `rbd` driver.
+//! Ceph RBD images, which are managed with Ceph's command-line tools and opened by QEMU's `rbd` driver.
 //!
-//! It does not know who may open an image; the agent decides that from the pool's owner records.
+//! This module does not know who may open an image. The agent decides that from the pool's owner records.
 //!
 //! Entry points: [`CephConfig`], [`RbdPool`], [`RbdImage`].
 //!
 //! Invariants:
-//! * An image is complete once it has its name: it is filled under a temporary name and then renamed.
+//! * An image that has its final name is complete: it is written under a temporary name and then renamed.
 //! * Every command has a timeout and can be repeated after a crash.
-//! * The cephx key is never an argument. QEMU reads it from a file that is emptied as soon as QEMU has connected.
+//! * The cephx key never appears on a command line. QEMU reads it from a file that is emptied as soon as QEMU
+//!   has connected.
 
 mod config;
 mod image;

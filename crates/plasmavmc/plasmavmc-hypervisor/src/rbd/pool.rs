@@ -1,6 +1,6 @@
 //! A Ceph pool, and the commands that are run against it.
 //!
-//! Every command fails when Ceph cannot be reached or refuses.
+//! Every command fails if Ceph is unreachable or rejects it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -18,17 +18,19 @@ use super::config::write_private;
 use super::{CephConfig, RbdImage};
 use crate::{DiskId, HypervisorError};
 
-/// Timeout of commands that only touch metadata. Without it they wait for ever while an OSD is down.
+/// Timeout for commands that only touch metadata. Without it they would hang for as long as an OSD is down.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
 const LIST_TIMEOUT: Duration = Duration::from_secs(600);
-/// How long a fenced client stays blocklisted. Ceph's default, one hour, is shorter than a host may be cut off.
+/// How long a fenced client stays blocklisted. Ceph's default of one hour is too short, because a host can be
+/// partitioned for longer.
 const BLOCKLIST_SECONDS: u32 = 30 * 24 * 3600;
 /// Images without this prefix are never touched.
 const PREFIX: &str = "hearth-";
-/// The object whose omap keys are the owner records. Image metadata would not do: changing it needs the exclusive lock, and so the
-/// cooperation of the very client that is to be fenced.
+/// The RADOS object whose omap keys are the owner records. Image metadata is unsuitable: changing it needs
+/// the exclusive lock, and therefore the cooperation of the client that is being fenced.
 const OWNERS: &str = "hearth_owners";
 
+/// One row of `rbd ls --long`.
 #[derive(Deserialize)]
 struct Listed {
     image: String,
@@ -40,12 +42,13 @@ struct Listed {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RbdPool {
     pub(super) config: CephConfig,
-    /// The generated configuration of programs that run as the agent.
+    /// The path of the generated configuration for programs that run as the agent's user.
     client_config: PathBuf,
 }
 
 impl RbdPool {
-    /// Keeps its generated client configuration in `directory`, which only the agent may read. Does not contact Ceph.
+    /// Creates a handle without contacting Ceph. The generated client configuration is stored in `directory`,
+    /// which only the agent may read.
     #[must_use]
     pub fn new(config: CephConfig, directory: &Path) -> Self {
         Self {
@@ -60,7 +63,7 @@ impl RbdPool {
         RbdImage::new(self, format!("{PREFIX}{id}"))
     }
 
-    /// The volumes that have an image, with its size in bytes. Opens every image.
+    /// Lists the volumes that have an image, with their sizes in bytes. This opens every image.
     pub async fn volumes(&self) -> Result<Vec<(DiskId, u64)>, HypervisorError> {
         let args = ["ls", "--long", &self.spec()];
         let rows: Option<Vec<Listed>> = self.query(&args, None, LIST_TIMEOUT).await?;
@@ -69,13 +72,13 @@ impl RbdPool {
         Ok(images.filter_map(|row| Some((id(&row)?, row.size))).collect())
     }
 
-    /// The volumes that have an image. Opens none.
+    /// Lists the volumes that have an image, without opening any image.
     pub async fn volume_ids(&self) -> Result<Vec<DiskId>, HypervisorError> {
         let id = |name: &String| DiskId::try_from(name.strip_prefix(PREFIX)?.to_owned()).ok();
         Ok(self.names().await?.iter().filter_map(id).collect())
     }
 
-    /// The owner records of all volumes, sorted. Each is one line.
+    /// Returns the owner records of all volumes, sorted. Each record is one line of text.
     pub async fn owner_records(&self) -> Result<Vec<String>, HypervisorError> {
         let output = self.rados(&["listomapkeys", OWNERS], Some(Errno::ENOENT)).await?;
         Ok(String::from_utf8_lossy(&output)
@@ -110,7 +113,7 @@ impl RbdPool {
         self.run("rados", &all, expected, TIMEOUT).await
     }
 
-    /// Cuts a client off from every OSD.
+    /// Fences a client, so that no OSD accepts its requests.
     pub async fn blocklist(&self, address: &str) -> Result<(), HypervisorError> {
         let seconds = BLOCKLIST_SECONDS.to_string();
         let args = ["osd", "blocklist", "add", address, &seconds];
@@ -134,7 +137,7 @@ impl RbdPool {
 
     /// Brings the generated configuration up to date and returns its path.
     pub(super) fn client_config(&self) -> Result<&Path, HypervisorError> {
-        // Concurrent commands share the temporary file.
+        // This lock serializes concurrent commands, because they share the temporary file.
         static WRITING: Mutex<()> = Mutex::new(());
         let path = &self.client_config;
         let text = self.config.render()?;
@@ -147,7 +150,7 @@ impl RbdPool {
         Ok(path)
     }
 
-    /// Runs `rbd` and parses its JSON output. `None`: it printed nothing, or failed with the `expected` error.
+    /// Runs `rbd` and parses its JSON output. Returns `None` if it printed nothing or failed with `expected`.
     pub(super) async fn query<T: DeserializeOwned>(
         &self,
         args: &[&str],
@@ -165,7 +168,8 @@ impl RbdPool {
         })
     }
 
-    /// Runs a Ceph command and returns its output. The `expected` error gives an empty output.
+    /// Runs a Ceph command and returns its standard output. A failure with `expected` counts as success with
+    /// empty output.
     pub(super) async fn run(
         &self,
         program: &'static str,
@@ -194,7 +198,8 @@ impl RbdPool {
                 ))
             })?;
         let stderr = String::from_utf8_lossy(&output.stderr);
-        // `rbd` also exits with ENOENT when the pool or the namespace is missing, which must not pass for a missing image.
+        // `rbd` also exits with ENOENT when the pool or namespace is missing, which must not be mistaken for
+        // a missing image.
         let no_pool = stderr.contains("error opening pool") || stderr.contains("rbd: namespace '");
         let errno = match program {
             "rbd" => output.status.code(),
@@ -226,7 +231,8 @@ fn summary(stderr: &str) -> String {
     own.join("; ")
 }
 
-/// The error number in a message of `rados` ("...: (2) No such file or directory") or `ceph` ("[errno 13] ..."), which exit with 1.
+/// Extracts the errno from the error message of `rados` ("...: (2) No such file or directory") or `ceph`
+/// ("[errno 13] ..."). Unlike `rbd`, these exit with status 1 instead of the errno.
 fn errno_in(stderr: &str) -> Option<i32> {
     let last = stderr.trim_end().lines().next_back()?;
     if last.starts_with("failed to fetch mon config") {

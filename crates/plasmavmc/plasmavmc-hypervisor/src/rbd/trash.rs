@@ -1,5 +1,7 @@
-//! Images in Hearth's trash. They are renamed, because Ceph's own trash already holds the deleted parents of clones, and
-//! an operator's `rbd trash purge` would empty it.
+//! RBD images in Hearth's trash.
+//!
+//! A trashed image is only renamed. Ceph's own trash is not used, because it already holds the deleted
+//! parents of clones, and an operator's `rbd trash purge` would empty it.
 
 use serde_json::Value;
 
@@ -7,7 +9,7 @@ use super::pool::TIMEOUT;
 use super::{RbdImage, RbdPool};
 use crate::HypervisorError;
 
-/// The dot keeps these names from being taken for volumes.
+/// The dot prevents these names from being parsed as volume ids.
 const PREFIX: &str = "hearth-trash.";
 
 impl RbdPool {
@@ -23,7 +25,7 @@ impl RbdPool {
         Ok(self.names().await?.iter().filter_map(entry).collect())
     }
 
-    /// How full the pool is, from 0 to 1, by its capacity or its quota.
+    /// Returns the used fraction (0 to 1) of the pool's capacity or of its quota, whichever is higher.
     pub async fn fullness(&self) -> Result<f64, HypervisorError> {
         let output = self
             .run("ceph", &["df", "detail", "--format", "json"], None, TIMEOUT)
@@ -57,7 +59,7 @@ impl RbdImage {
             .map(drop)
     }
 
-    /// Whether nothing was ever written to it or to its parent.
+    /// Returns whether the image has no data and no parent.
     pub async fn is_blank(&self) -> Result<bool, HypervisorError> {
         let info: Option<Value> = self.pool().query(&["info", &self.spec()], None, TIMEOUT).await?;
         if info.is_some_and(|info| info.get("parent").is_some()) {

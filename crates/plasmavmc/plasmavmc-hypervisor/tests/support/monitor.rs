@@ -1,4 +1,5 @@
-//! QEMU's monitor, for a machine that has no owner at the moment.
+//! Direct access to QEMU's monitor. It accepts one client, so no `Machine` handle may be connected at the
+//! same time.
 
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;
@@ -31,7 +32,7 @@ pub(crate) fn disk_io(dir: &Path, commands: impl IntoIterator<Item = String>) {
     device_io(dir, disks[0]["qdev"].as_str().unwrap(), commands);
 }
 
-/// As [`disk_io`], for the machine's only volume.
+/// Like [`disk_io`], but for the machine's only volume.
 pub(crate) fn volume_io(dir: &Path, commands: impl IntoIterator<Item = String>) {
     let disks = qmp(dir, "query-block", json!({}));
     let mut devices = disks

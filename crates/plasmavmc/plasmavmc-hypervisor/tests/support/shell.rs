@@ -1,4 +1,4 @@
-//! A root shell on the serial console of a guest of the tiny image.
+//! A root shell on the serial console of a guest that runs the tiny image.
 
 use std::time::Duration;
 
@@ -12,6 +12,7 @@ pub(crate) const LIMIT: Duration = Duration::from_secs(120);
 pub(crate) struct Shell {
     pub(crate) machine: Box<dyn Machine>,
     pub(crate) console: Box<dyn ConsoleStream>,
+    /// The number of commands run so far, which makes each command's markers unique.
     commands: u32,
 }
 
@@ -29,7 +30,8 @@ impl Shell {
         shell
     }
 
-    /// One that is open already; `commands`: more than it has been given so far.
+    /// Attaches to a shell that is already logged in. `commands` must exceed the number of commands run so
+    /// far, so that the markers stay unique.
     pub(crate) fn of(machine: Box<dyn Machine>, console: Box<dyn ConsoleStream>, commands: u32) -> Self {
         Self {
             machine,
@@ -54,7 +56,8 @@ impl Shell {
         text
     }
 
-    /// What a command prints. Its end is computed in the guest, so that the echo of the command does not match it.
+    /// Runs a command and returns its output. The guest computes the begin and end markers, so that the echo
+    /// of the command line does not match them.
     pub(crate) async fn run(&mut self, line: &str) -> String {
         self.commands += 1;
         let number = 1000 * self.commands;

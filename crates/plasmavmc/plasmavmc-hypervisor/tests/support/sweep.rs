@@ -1,4 +1,5 @@
-//! Ends what a failed test leaves running: guests outlive the test that started them, and all its locks.
+//! Kills the processes that a failed test leaves running. Guests outlive the test that started them and the
+//! locks that it held.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -6,7 +7,8 @@ use std::path::{Path, PathBuf};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-/// When dropped, kills every process that names the folder in its command line or works in it.
+/// When dropped, kills every process that has the directory in its command line, or whose working directory
+/// or stderr is inside it.
 pub(crate) struct Sweep(pub(crate) PathBuf);
 
 impl Drop for Sweep {
@@ -22,7 +24,7 @@ impl Drop for Sweep {
 
 fn works_in(process: &Path, folder: &Path) -> bool {
     let words = fs::read(process.join("cmdline")).unwrap_or_default();
-    // A folder that is gone has a mark behind its name.
+    // The kernel appends " (deleted)" to the link target of a removed path.
     let leads_there = |link| fs::read_link(process.join(link)).is_ok_and(|to| to.starts_with(folder));
     String::from_utf8_lossy(&words).contains(&*folder.to_string_lossy())
         || leads_there("cwd")

@@ -1,4 +1,4 @@
-//! Where tests get the tiny guest image from: `HEARTH_TINY_IMAGE`, or built once by `images/tiny/build.sh`.
+//! Provides the tiny guest image: from `HEARTH_TINY_IMAGE`, or built once by `images/tiny/build.sh`.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -6,7 +6,7 @@ use std::process::Command;
 
 use nix::fcntl::{Flock, FlockArg};
 
-/// The image, or why there is none (then the test prints SKIPPED and the reason).
+/// Returns the image's path, or the reason that the test must be skipped.
 pub(crate) fn image() -> Result<PathBuf, String> {
     for (program, package) in [
         ("qemu-system-x86_64", "qemu-system-x86"),

@@ -5,7 +5,7 @@ use crate::kvm::migration::Guise;
 use crate::kvm::sandbox::Access;
 use crate::{AcceleratorKind, Boot, HypervisorError};
 
-/// Root ports of the machine; what is not used at start is free for hot-plug.
+/// Number of PCIe root ports. Those that are unused at start are available for hot-plug.
 pub(in crate::kvm) const ROOT_PORTS: usize = 16;
 
 pub(super) fn add(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
@@ -22,8 +22,9 @@ fn add_q35(launch: &mut Launch<'_>, incoming: Option<&Guise>) {
     let name = launch.profile.guest.machine_type.as_deref().unwrap_or("q35");
     launch.add(&["-machine", &format!("{name},vmport=off")]);
     launch.add(&["-boot", "strict=on"]);
-    // Guests wake from ACPI sleep unreliably, and 64-bit OVMF with SMM does not start if S3 is offered. This changes only
-    // the ACPI tables, which an incoming guest brings along.
+    // Guests wake from ACPI sleep unreliably, and 64-bit OVMF with SMM does not start if S3 is offered. These
+    // options change only the ACPI tables, which migrate with the guest, so they are safe for an incoming
+    // migration.
     launch.add(&["-global", "ICH9-LPC.disable_s3=1"]);
     launch.add(&["-global", "ICH9-LPC.disable_s4=1"]);
     for port in 0..ROOT_PORTS + usize::from(launch.spec.rescue.is_some()) {
@@ -44,7 +45,8 @@ fn add_q35(launch: &mut Launch<'_>, incoming: Option<&Guise>) {
 fn add_microvm(launch: &mut Launch<'_>, boot: &Boot) -> Result<(), HypervisorError> {
     let mut line = boot.command_line(launch.spec);
     if launch.accelerator == AcceleratorKind::Tcg {
-        // Without kvm-clock there is no timer on this board to measure the TSC by, and Linux hangs. TCG's is the host's.
+        // Without kvm-clock, this board has no timer to calibrate the TSC against, and Linux hangs. Under TCG
+        // the guest's TSC runs at the host's frequency, so pass that frequency to the kernel.
         line = format!("tsc_early_khz={} tsc=reliable {line}", host_tsc_khz()?);
     }
     launch.add(&["-machine", "microvm,acpi=on,pcie=on,rtc=on"]);
@@ -57,7 +59,7 @@ fn add_microvm(launch: &mut Launch<'_>, boot: &Boot) -> Result<(), HypervisorErr
     Ok(())
 }
 
-/// On x86, Linux computes its "bogomips" as twice the frequency of the TSC.
+/// Returns the host's TSC frequency. On x86, Linux reports "bogomips" as twice that frequency in MHz.
 fn host_tsc_khz() -> Result<u64, HypervisorError> {
     let text =
         std::fs::read_to_string("/proc/cpuinfo").map_err(HypervisorError::io("read", "/proc/cpuinfo"))?;

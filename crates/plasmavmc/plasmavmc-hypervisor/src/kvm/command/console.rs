@@ -6,7 +6,7 @@ use crate::kvm::sandbox::Access;
 use crate::serial::CONSOLE_LOG;
 
 pub(super) fn add(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
-    // logappend opens the log for appending: it can be cut short from outside while it is written.
+    // `logappend` opens the log in append mode, so that another process can truncate it while QEMU writes.
     let log = escape(&launch.file(&launch.folder.join(CONSOLE_LOG), Access::Create)?);
     let console = format!("socket,id=console,path={CONSOLE},server=on,wait=off,logfile={log},logappend=on");
     launch.add(&["-chardev", &console, "-serial", "chardev:console"]);

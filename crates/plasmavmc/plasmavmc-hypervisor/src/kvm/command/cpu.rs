@@ -4,7 +4,8 @@ use super::Launch;
 use crate::AcceleratorKind;
 use crate::kvm::host::cpu_model;
 
-/// Translation cache under TCG in MiB. The default (a part of the memory) costs hundreds of MiB per guest.
+/// Size of TCG's translation cache. QEMU's default is a fraction of memory and costs hundreds of MiB per
+/// guest.
 const TCG_CACHE_MIB: u32 = 128;
 
 pub(super) fn add(launch: &mut Launch<'_>) {

@@ -9,11 +9,11 @@ use super::{Board, DISK, Launch, RESCUE_DISK, ROOT};
 use crate::kvm::{buses, layers, volumes};
 use crate::{DiskSpec, HypervisorError};
 
-/// The first root port that is free for volumes: those before it are the root disk's, the seed's, the network card's and
-/// the random numbers'.
+/// The first root port for volumes. Ports 0 to 3 hold the root disk, the seed disk, the NIC and the RNG.
 pub(super) const VOLUME_PORT: usize = 4;
 
-/// The guest's own root disk, and in a rescue the one that takes its place.
+/// Adds the root disk. In rescue mode, the rescue disk boots from port 0 and the root disk moves to an extra
+/// port.
 pub(super) fn add_root(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
     let spec = launch.spec;
     let board = launch.board;
@@ -36,7 +36,7 @@ pub(super) fn add_root(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
         launch.add(&["-device", "virtio-blk-pci,drive=rescue,bus=rp0,bootindex=0"]);
         device["serial"] = "rescued".into();
     } else if matches!(board, Board::Q35(_)) {
-        // In a microvm the kernel has that place.
+        // A microvm boots its kernel directly, so only q35 needs a boot disk.
         device = super::hardware::boot_disk(&spec.hardware, device);
     }
     launch.blockdev(&node);
@@ -47,7 +47,8 @@ pub(super) fn add_root(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
 pub(super) fn add_volumes(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
     let mut all = launch.spec.boot_volume.iter().chain(&launch.spec.volumes);
     if all.any(|volume| volume.rbd.is_some()) {
-        // The agent resumes the guest once it has confirmed that no later holder has claimed an image meanwhile.
+        // Start paused. The agent resumes the guest after confirming that no newer holder has claimed one of
+        // its RBD images in the meantime.
         launch.add(&["-S"]);
     }
     for (index, volume) in launch.spec.volumes.iter().enumerate() {

@@ -79,7 +79,7 @@ fn add_cdroms(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
     Ok(())
 }
 
-/// Puts the virtio device of a root disk on the bus, and at the place in the boot order, that the guest asks for.
+/// Applies the configured bus and boot index to the root disk's virtio device.
 pub(super) fn boot_disk(hardware: &Hardware, mut device: Value) -> Value {
     let bus = if hardware.sata {
         DiskBus::Sata

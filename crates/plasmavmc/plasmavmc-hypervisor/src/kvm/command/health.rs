@@ -5,7 +5,8 @@ use super::Launch;
 pub(super) fn add(launch: &mut Launch<'_>) {
     let guest = launch.profile.guest.clone();
     if guest.balloon {
-        // The balloon is never inflated. With free-page reporting the guest returns what it does not use.
+        // The balloon is never inflated. It exists for free-page reporting, by which the guest returns unused
+        // memory to the host.
         let balloon = "virtio-balloon-pci,id=balloon0,bus=pcie.0,addr=0x19,free-page-reporting=on";
         launch.add(&["-device", balloon]);
     }
@@ -15,6 +16,7 @@ pub(super) fn add(launch: &mut Launch<'_>) {
     if guest.pvpanic {
         launch.add(&["-device", "pvpanic,id=pvpanic0"]);
     }
-    // The guest stays paused until the agent has seen why, and applies the restart policy.
+    // Pause the guest on a watchdog timeout or panic, so that the agent can read the cause and apply the
+    // restart policy.
     launch.add(&["-action", "watchdog=pause,panic=pause"]);
 }

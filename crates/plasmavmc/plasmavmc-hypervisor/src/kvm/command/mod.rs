@@ -1,4 +1,4 @@
-//! The command line of QEMU, one module per kind of device.
+//! Builds the QEMU command line, with one module for each kind of device.
 //!
 //! The target of a live migration must create the same devices at the same PCI addresses as the source. QEMU assigns
 //! free slots in command-line order, so a new device on `pcie.0` needs a fixed `addr` (0x14 to 0x1e are free) and must
@@ -29,27 +29,28 @@ use super::profile::{IOTHREAD, Profile};
 use super::sandbox::{Access, Grant};
 use crate::{AcceleratorKind, Boot, HypervisorError, MachineSpec};
 
-/// File names in a machine's folder.
+/// File names in a VM's directory.
 pub(crate) const DISK: &str = "disk.qcow2";
 pub(crate) const RESCUE_DISK: &str = "rescue.qcow2";
 pub(crate) const PID: &str = "qemu.pid";
 pub(crate) const MONITOR: &str = "qmp.sock";
 pub(crate) const CONSOLE: &str = "console.sock";
 pub(crate) const SCREEN: &str = "vnc.sock";
-/// The block node of the overlay.
+/// The name of the root disk's block node.
 pub(super) const ROOT: &str = "root";
 
 /// The machine type.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Board<'a> {
-    /// With firmware, a screen and ports for hot-plug. With a guise it waits for a guest from another host.
+    /// Has firmware, a display and hot-plug ports. `Some` describes the source of an incoming migration,
+    /// which QEMU then waits for.
     Q35(Option<&'a Guise>),
-    /// With none of these; the kernel is the host's.
+    /// Has no firmware, display or hot-plug ports, and boots a kernel that is stored on the host.
     Microvm(&'a Boot),
 }
 
 impl Board<'_> {
-    /// Where the device of that place is plugged in.
+    /// Returns the bus for the device with the given port number.
     fn bus(self, port: usize) -> String {
         match self {
             Self::Q35(_) => format!("rp{port}"),
@@ -122,7 +123,8 @@ impl<'a> Launch<'a> {
         utf8(path).map(str::to_owned)
     }
 
-    /// Adds a block graph and gives QEMU access to every file in it. As JSON, so that no character of a path has a meaning.
+    /// Adds a block graph and gives QEMU access to every file in it. The graph is passed as JSON, so that
+    /// paths need no escaping.
     pub(super) fn blockdev(&mut self, node: &Value) {
         self.grants.extend(Grant::for_blockdev(node));
         let mut node = node.clone();
@@ -136,7 +138,7 @@ impl<'a> Launch<'a> {
         self.add(&["-device", &device.to_string()]);
     }
 
-    /// Lets QEMU inherit open files and returns their numbers, separated by colons.
+    /// Lets QEMU inherit open files and returns their descriptor numbers, separated by colons.
     fn inherit(&mut self, files: Vec<File>) -> String {
         let numbers: Vec<String> = files.iter().map(|file| file.as_raw_fd().to_string()).collect();
         self.inherited.extend(files.into_iter().map(OwnedFd::from));
@@ -160,8 +162,8 @@ impl<'a> Launch<'a> {
             "-sandbox",
             "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny",
         ]);
-        // A guest that switches off stays as a process until its owner has seen it: so a clean end and a
-        // crash can be told apart even by an agent that was not there.
+        // When the guest powers off, QEMU pauses instead of exiting. The agent can then distinguish a clean
+        // shutdown from a crash, even if it was not running at the time.
         self.add(&["-action", "shutdown=pause,reboot=reset"]);
         if self.profile.iothread {
             self.add(&["-object", &format!("iothread,id={IOTHREAD}")]);
@@ -183,7 +185,7 @@ pub(super) fn utf8(path: &Path) -> Result<&str, HypervisorError> {
         .ok_or_else(|| HypervisorError::Invalid(format!("path `{}` is not UTF-8", path.display())))
 }
 
-/// A comma separates QEMU's options; doubled it stands for itself.
+/// Escapes a QEMU option value. Commas separate options, so a literal comma is doubled.
 pub(super) fn escape(value: &str) -> String {
     value.replace(',', ",,")
 }

@@ -34,14 +34,16 @@ pub(super) fn add(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
     let driver = emulated.unwrap_or("virtio-net-pci");
     let mut device = format!("{driver},netdev=net0,mac={},bus={bus},romfile=", nic.mac);
     if queues > 1 {
-        // One vector for each queue, the control queue and configuration changes.
+        // One MSI-X vector for each receive and transmit queue, one for the control queue and one for
+        // configuration changes.
         device += &format!(",mq=on,vectors={}", 2 * queues + 2);
     }
     launch.add(&["-device", &device]);
     Ok(())
 }
 
-/// Each takes its preferred port unless a volume has it; those of an incoming guest take the ports that they have.
+/// Adds the secondary NICs. Each NIC gets its preferred port unless a volume occupies it. In an incoming
+/// migration, each NIC gets the port that it has on the source.
 pub(super) fn add_secondary(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
     let spec = launch.spec;
     let emulated = launch.spec.hardware.emulated_nic();
@@ -71,7 +73,7 @@ pub(super) fn add_secondary(launch: &mut Launch<'_>) -> Result<(), HypervisorErr
     Ok(())
 }
 
-/// The backend's option, and its number of queues.
+/// Opens the tap device and returns the `-netdev` value and the number of queues that were opened.
 fn tap_backend(
     launch: &mut Launch<'_>,
     id: &str,

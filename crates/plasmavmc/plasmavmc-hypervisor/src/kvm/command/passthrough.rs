@@ -1,4 +1,4 @@
-//! PCI and USB devices of the host.
+//! Passes PCI and USB devices of the host through to the guest.
 
 use std::path::Path;
 
@@ -7,7 +7,7 @@ use crate::HypervisorError;
 use crate::kvm::passthrough::{Prepared, locked_bytes};
 use crate::kvm::sandbox::Access;
 
-/// Above those of the hot-plug ports.
+/// Chassis number of the first passthrough root port, chosen to be above those of the hot-plug ports.
 const FIRST_CHASSIS: usize = 32;
 
 impl Launch<'_> {
@@ -36,7 +36,7 @@ impl Launch<'_> {
         Ok(())
     }
 
-    /// The functions share a slot behind a root port, as GPU drivers expect.
+    /// Adds the functions of one PCI device. They share a slot behind a root port, as GPU drivers expect.
     fn add_pci(&mut self, port: usize, functions: &[(String, u32)]) -> Result<(), HypervisorError> {
         let chassis = FIRST_CHASSIS + port;
         self.add(&["-device", &format!("pcie-root-port,id=host{port},bus=pcie.0,addr=0x1b.{port},multifunction=on,hotplug=off,chassis={chassis}")]);

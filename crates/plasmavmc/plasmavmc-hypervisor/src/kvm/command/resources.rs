@@ -3,7 +3,8 @@
 use super::{Board, Launch};
 use crate::kvm::resize::MEMORY_SLOTS;
 
-/// The smallest step of QEMU's memory size.
+/// The smallest increment of QEMU's memory size. See `needs_padding` in the `profile` module for why it is
+/// added.
 const PADDING_KIB: u64 = 8;
 
 pub(super) fn add(launch: &mut Launch<'_>) {
@@ -26,7 +27,8 @@ pub(super) fn add(launch: &mut Launch<'_>) {
         cpus += &format!(",maxcpus={max_vcpus},sockets=1,cores={max_vcpus},threads=1");
     }
     if hotplug && max_memory_mib > spec.memory_mib {
-        // The room for modules is the difference, so the maximum is padded too.
+        // The space for hot-plugged DIMMs is the maximum minus the initial size, so the maximum is padded
+        // too.
         memory += &format!(",slots={MEMORY_SLOTS},maxmem={}", size(max_memory_mib));
     }
     launch.add(&["-smp", &cpus, "-m", &memory]);

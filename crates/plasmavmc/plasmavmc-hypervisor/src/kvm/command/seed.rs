@@ -20,7 +20,7 @@ pub(super) fn add(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
     if spec.hardware.sata {
         launch.add(&["-device", super::hardware::SEED_DEVICE]);
     } else if spec.has_seed_cdrom() && matches!(board, Board::Q35(_)) {
-        // SCSI and not the board's SATA controller, for which Debian's cloud kernel has no driver.
+        // Use SCSI, because Debian's cloud kernel has no driver for the board's SATA controller.
         launch.add(&[
             "-device",
             &format!("virtio-scsi-pci,id=seed-scsi,bus={}", board.bus(1)),
@@ -28,14 +28,16 @@ pub(super) fn add(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
             "scsi-cd,bus=seed-scsi.0,drive=seed",
         ]);
     } else {
-        // As JSON like the root disk, which it must follow: QEMU makes such devices after all others.
+        // This device must be created after the root disk. The root disk is given as JSON, and QEMU creates
+        // JSON devices after all others, so this one is given as JSON too.
         let disk = json!({ "driver": "virtio-blk-pci", "drive": "seed", "bus": board.bus(1) });
         launch.add(&["-device", &disk.to_string()]);
     }
     Ok(())
 }
 
-/// Ignition reads QEMU's firmware configuration, under one name on Flatcar and another elsewhere.
+/// Passes the Ignition configuration through QEMU's `fw_cfg`. Flatcar reads it under a different key than
+/// other distributions, so both keys are set.
 pub(super) fn add_ignition(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
     let Some(config) = &launch.spec.hardware.ignition else {
         return Ok(());

@@ -2,18 +2,19 @@
 
 use crate::AcceleratorKind;
 
-/// The host's own CPU.
+/// The model that passes the host's CPU through.
 pub(crate) const HOST: &str = "host";
-/// `host` under TCG: x86-64-v2, which today's distributions are built for, without what makes TCG slow.
+/// The model used for `host` under TCG: x86-64-v2, which current distributions require, without the features
+/// that are slow to emulate.
 const TCG_HOST: &str = "qemu64,+cx16,+lahf_lm,+popcnt,+sse3,+ssse3,+sse4.1,+sse4.2,+rdrand";
 
-/// Each level with the flags that it adds to the one before; the first adds them to `qemu64`. A running guest depends on
-/// these lists, so they never change.
+/// Each psABI level with the flags that it adds to the previous level. The first level is plain `qemu64`.
+/// Running guests depend on these lists, so they must never change.
 const LEVELS: [(&str, &str); 5] = [
     ("x86-64-v1", ""),
     ("x86-64-v2", "cx16 lahf-lm popcnt pni sse4.1 sse4.2 ssse3"),
     ("x86-64-v2-AES", "aes pclmulqdq"),
-    // Every such CPU has `xsaveopt`. Without it, Linux hangs under TCG when it enables XSAVE.
+    // Every x86-64-v3 CPU has `xsaveopt`. Without it, Linux hangs under TCG when it enables XSAVE.
     (
         "x86-64-v3",
         "abm avx avx2 bmi1 bmi2 f16c fma movbe xsave xsaveopt",
@@ -21,7 +22,7 @@ const LEVELS: [(&str, &str); 5] = [
     ("x86-64-v4", "avx512bw avx512cd avx512dq avx512f avx512vl"),
 ];
 
-/// The levels that a CPU reaches that runs these named models and has these flags.
+/// Returns the psABI levels that the host supports, given the named models that it can run and its CPU flags.
 pub(super) fn levels(models: &[String], flags: &[String]) -> impl Iterator<Item = String> {
     let has_base = models.iter().any(|model| model == "qemu64");
     let has = |flag: &str| flags.iter().any(|known| known == flag);

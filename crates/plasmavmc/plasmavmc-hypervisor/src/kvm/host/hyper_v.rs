@@ -1,8 +1,9 @@
-//! The Hyper-V enlightenments of Windows guests, which not every KVM has.
+//! Hyper-V enlightenments for Windows guests. Not every KVM supports them.
 
 use super::{TrialError, query};
 
-/// See QEMU's `docs/system/i386/hyperv.rst`. These need nothing of the host's CPU, only of its kernel.
+/// See QEMU's `docs/system/i386/hyperv.rst`. These enlightenments depend only on the host's kernel, not on
+/// its CPU.
 const ENLIGHTENMENTS: [(&str, &str); 10] = [
     ("hv-relaxed", "on"),
     ("hv-vapic", "on"),
@@ -23,7 +24,7 @@ pub(crate) fn arguments() -> impl Iterator<Item = String> {
         .flat_map(|(name, value)| ["-global".to_owned(), format!("x86_64-cpu.{name}={value}")])
 }
 
-/// Creates a vCPU with the enlightenments. Nothing less shows whether KVM accepts their registers.
+/// Creates a vCPU with the enlightenments, which is the only way to learn whether KVM accepts their MSRs.
 pub(super) async fn probe(program: &str) -> Result<(), TrialError> {
     let trial = query::host_vcpu(program, arguments().collect()).await;
     trial.map(drop).map_err(|why| {

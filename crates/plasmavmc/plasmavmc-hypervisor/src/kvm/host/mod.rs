@@ -1,4 +1,4 @@
-//! Finds out what this host offers to QEMU guests, by trying.
+//! Probes which features this host can offer to QEMU guests, mostly by running QEMU.
 
 pub(super) mod cpu_model;
 pub(super) mod hyper_v;
@@ -29,7 +29,7 @@ pub(super) const BALLOON: &str = "balloon";
 pub(super) const WATCHDOG: &str = "watchdog";
 pub(super) const PVPANIC: &str = "pvpanic";
 pub(super) const HYPER_V: &str = "hyper-v";
-/// What [`Settings::disable`] may name.
+/// The features that [`Settings::disable`] accepts.
 const OPTIONAL: [&str; 9] = [
     CGROUP, VHOST_NET, MULTIQUEUE, IOTHREAD, DIRECT_IO, BALLOON, WATCHDOG, PVPANIC, HYPER_V,
 ];
@@ -37,20 +37,20 @@ const OPTIONAL: [&str; 9] = [
 /// The physical address bits of an emulated CPU.
 const TCG_ADDRESS_BITS: u32 = 40;
 
-/// Why a trial run of QEMU did not show that a feature works.
+/// The reason that a probe run of QEMU did not confirm a feature.
 #[derive(Debug, thiserror::Error)]
 enum TrialError {
     #[error("{0}")]
     Unsupported(String),
-    /// The host may only have been busy.
+    /// The failure may be transient, for example on a busy host, so the probe is repeated.
     #[error("{0}")]
     Inconclusive(String),
 }
 
-/// The result is valid for one QEMU binary and one accelerator.
+/// A probe result is valid for one QEMU binary (path and modification time) and one accelerator.
 type CacheKey = (Option<(PathBuf, SystemTime)>, AcceleratorKind);
 
-/// The host, as far as it has been probed.
+/// Probes the host and caches the result.
 #[derive(Debug)]
 pub(super) struct HostProbe {
     pub(super) settings: Settings,
@@ -87,7 +87,8 @@ impl HostProbe {
         self.cache.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Probes, unless that has succeeded since QEMU or the accelerator last changed.
+    /// Returns the host's capabilities. Probes again unless a conclusive result is cached for this QEMU
+    /// binary and accelerator.
     pub(super) async fn current(&self, accelerator: &Accelerator) -> Arc<HostInfo> {
         let program = sandbox::find_program(&self.settings.program).ok();
         let binary = program.and_then(|path| Some((path.clone(), fs::metadata(path).ok()?.modified().ok()?)));
@@ -111,7 +112,8 @@ impl HostProbe {
         info
     }
 
-    /// As [`HostProbe::current`], for a start: an error if no guest may start here.
+    /// Like [`HostProbe::current`], but fails if no guest may start on this host: QEMU does not run, or
+    /// required confinement is unavailable.
     pub(super) async fn for_start(
         &self,
         accelerator: &Accelerator,
@@ -189,7 +191,8 @@ impl HostProbe {
         info
     }
 
-    /// Adds what KVM shows only when it creates a vCPU.
+    /// Adds the capabilities that can only be probed by creating a KVM vCPU: address bits and Hyper-V
+    /// enlightenments.
     async fn probe_vcpu(&self, info: &mut HostInfo) {
         let program = &self.settings.program;
         match query::host_vcpu(program, Vec::new()).await {
@@ -214,7 +217,7 @@ impl HostProbe {
         check()
     }
 
-    /// The query runs in a sandbox like a guest's, which proves that QEMU works there.
+    /// Queries QEMU inside the same sandbox that guests use, which also proves that confinement works.
     async fn query_confined(&self, accelerator: AcceleratorKind) -> Result<Supported, TrialError> {
         if self.settings.confinement == Confinement::Off {
             return Err(TrialError::Unsupported(
@@ -234,14 +237,17 @@ impl HostProbe {
             Err(error) if error.raw_os_error() == Some(nix::libc::EINVAL) => {
                 Err("the file system of the data directory does not support O_DIRECT".to_owned())
             }
-            // Without O_TMPFILE this says nothing; each disk is checked again when it is opened.
+            // Other errors, such as missing O_TMPFILE support, are inconclusive. Each disk is checked again
+            // when it is opened.
             _ => Ok(()),
         }
     }
 }
 
-/// Before 9.0, QEMU closes an NBD client in the disk's iothread. Since the fix of CVE-2024-7409 that fails an assertion,
-/// so every backup of a running guest would kill it.
+/// Checks that this QEMU can export a disk that uses an iothread.
+///
+/// Before 9.0, QEMU closes an NBD client in the disk's iothread. Since the fix for CVE-2024-7409 that fails
+/// an assertion, so every backup of a running guest would crash the guest.
 fn exports_from_iothread(qemu_version: &str) -> Result<(), String> {
     if is_qemu_9_or_later(qemu_version) {
         return Ok(());
@@ -253,7 +259,8 @@ pub(super) fn is_qemu_9_or_later(version: &str) -> bool {
     matches!(version.split('.').next().map(str::parse::<u32>), Some(Ok(9..)))
 }
 
-/// A run of QEMU may have failed only because the host was busy, which must not cost guests a feature for good.
+/// Returns whether a probe result may be reused. A probe can fail just because the host was busy, and that
+/// must not disable a feature permanently.
 fn is_final(info: &HostInfo) -> bool {
     info.has(QEMU) && info.address_bits.is_some() && !info.inconclusive
 }

@@ -1,4 +1,4 @@
-//! Asks the installed QEMU what it supports, in processes that run no guest.
+//! Queries the capabilities of the installed QEMU, using short-lived processes that run no guest.
 
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
@@ -19,23 +19,25 @@ pub(crate) const Q35: &str = "pc-q35-";
 
 const OPTIONAL_DEVICES: [&str; 3] = ["virtio-balloon-pci", "i6300esb", "pvpanic"];
 
-/// What QEMU supports.
+/// The capabilities that QEMU reports.
 #[derive(Debug, Default)]
 pub(super) struct Supported {
-    /// Without `features`.
+    /// The caller fills in `features`.
     pub(super) info: HostInfo,
-    /// Those of [`OPTIONAL_DEVICES`] that it has.
+    /// The entries of [`OPTIONAL_DEVICES`] that this QEMU supports.
     pub(super) devices: Vec<String>,
 }
 
-/// Runs `qemu`, a command without arguments, and returns its answers or its last message.
+/// Runs `qemu`, a command without arguments, and queries its capabilities. The error is QEMU's last message
+/// on stderr, if any.
 pub(super) async fn run(mut qemu: Command, accelerator: AcceleratorKind) -> Result<Supported, String> {
     qemu.args(["-machine", "none", "-accel", accelerator.as_str()]);
     let (child, monitor) = spawn(qemu)?;
     finish(child, ask(monitor, accelerator).await).await
 }
 
-/// Creates a vCPU of the model `host` under KVM, and returns its physical address bits or QEMU's last message.
+/// Creates a KVM vCPU of the model `host` and returns its physical address bits. The error is QEMU's last
+/// message on stderr, if any.
 pub(super) async fn host_vcpu(program: &str, arguments: Vec<String>) -> Result<u32, String> {
     let mut qemu = Command::new(program);
     qemu.args(["-machine", "q35", "-accel", "kvm", "-cpu", cpu_model::HOST, "-S"])
@@ -58,13 +60,13 @@ pub(crate) fn cpu_property(cpus: &Value, name: &str) -> Value {
     json!({ "path": cpus[0]["qom-path"], "property": name })
 }
 
-/// The property `phys-bits` as a number.
+/// Parses the value of the property `phys-bits`.
 pub(crate) fn address_bits(property: Value) -> Result<u32, HypervisorError> {
     serde_json::from_value(property)
         .map_err(|error| HypervisorError::Monitor(format!("invalid `phys-bits`: {error}")))
 }
 
-/// Starts QEMU and returns it with its monitor.
+/// Starts QEMU and returns the process and its QMP socket.
 fn spawn(mut qemu: Command) -> Result<(Child, tokio::net::UnixStream), String> {
     let sockets = UnixStream::pair().and_then(|(ours, theirs)| {
         ours.set_nonblocking(true)?;
@@ -91,7 +93,7 @@ fn spawn(mut qemu: Command) -> Result<(Child, tokio::net::UnixStream), String> {
     Ok((qemu.spawn().map_err(|error| error.to_string())?, ours))
 }
 
-/// Ends QEMU, and replaces an error with its last message.
+/// Kills QEMU. If `answers` is an error, replaces it with QEMU's last line on stderr that is not a warning.
 async fn finish<T>(mut child: Child, answers: Result<T, HypervisorError>) -> Result<T, String> {
     // It may have exited already; either way it is reaped.
     let _ = child.kill().await;
@@ -120,7 +122,7 @@ async fn ask(
     let best = json!({ "type": "static", "model": { "name": "max" } });
     let cpu = qmp.execute("query-cpu-model-expansion", best, LIMIT).await?;
     let mut devices = Vec::new();
-    // One by one, because listing all devices would load every module of QEMU.
+    // Query the devices one by one, because listing all devices would load every QEMU module.
     for name in OPTIONAL_DEVICES {
         let described = qmp
             .execute("device-list-properties", json!({ "typename": name }), LIMIT)
@@ -157,7 +159,7 @@ async fn ask(
     Ok(Supported { info, devices })
 }
 
-/// The result of `query-version` as text.
+/// Formats the result of `query-version` as `major.minor.micro`.
 pub(crate) fn version_text(version: &Value) -> String {
     let qemu = &version["qemu"];
     format!("{}.{}.{}", qemu["major"], qemu["minor"], qemu["micro"])

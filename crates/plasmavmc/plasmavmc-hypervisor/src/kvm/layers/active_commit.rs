@@ -4,9 +4,10 @@
 //!   copy, and mirror new writes ──ready──> job-complete ──pending──> rename the parent over the active layer ──> job-finalize
 //! ```
 //!
-//! Until the rename, the active layer hides the partly written parent. While the job is pending, both layers read the same,
-//! the parent is flushed, and QEMU holds the guest's requests back. So the file with the active layer's name always has every
-//! acknowledged write. After the rename the job must be finalized, never cancelled.
+//! Until the rename, the active layer hides the partly written parent. While the job is pending, both layers
+//! have the same contents, the parent is flushed, and QEMU blocks the guest's I/O. So the file with the
+//! active layer's name always has every acknowledged write. After the rename the job must be finalized, never
+//! cancelled.
 
 use std::time::Duration;
 
@@ -23,7 +24,7 @@ use crate::kvm::machine::KvmMachine;
 use crate::kvm::volume_file;
 use crate::{HypervisorError, Machine};
 
-/// How long the job may take to catch up with the guest a second time.
+/// How long the job may take, after `job-complete`, to catch up with the guest's latest writes.
 const CATCH_UP_LIMIT: Duration = Duration::from_secs(30);
 
 /// An active commit in progress.
@@ -35,14 +36,18 @@ pub(super) struct ActiveCommit {
 }
 
 impl ActiveCommit {
+    /// Returns whether the parent has been renamed over the active layer, which is the point of no return.
     pub(super) fn is_renamed(&self, disk: &LayeredDisk) -> Result<bool, HypervisorError> {
         Ok(!disk.layers()?.contains(&self.parent))
     }
 }
 
 impl KvmMachine {
-    /// Makes the parent's node fit to be the active one, which is found by its name. `None` if there is no name for it,
-    /// because `top` has the disk's first.
+    /// Prepares the parent's node to become the active node.
+    ///
+    /// The active node is identified by its name, so the parent is reopened under a suitable name if
+    /// necessary. That name must rank below the name of `top`. Returns `None` if `top` already has the disk's
+    /// first name.
     pub(super) async fn prepare_active_commit(
         &mut self,
         disk: &LayeredDisk,
@@ -73,13 +78,15 @@ impl KvmMachine {
         }))
     }
 
-    /// Takes a job that is ready through the rename.
+    /// Completes a job that is ready, waits until it is pending, and renames the parent over the active
+    /// layer.
     pub(super) async fn complete_active_commit(
         &mut self,
         disk: &LayeredDisk,
         commit: &ActiveCommit,
     ) -> Result<(), HypervisorError> {
-        // From here on the mirrored writes keep the parent's bitmaps current.
+        // Replace the parent's dirty bitmaps with copies of the active layer's. From then on, the mirrored
+        // writes keep them current.
         let base = self.node(&commit.base_node).await?.unwrap_or_default();
         let bitmaps = base["dirty-bitmaps"].as_array().into_iter().flatten();
         for outdated in bitmaps.filter_map(|bitmap| bitmap["name"].as_str()) {
@@ -110,7 +117,7 @@ impl KvmMachine {
         }
     }
 
-    /// After the rename: moves the guest to the parent. May be repeated.
+    /// Switches the guest to the parent's node after the rename. Idempotent.
     pub(super) async fn pivot(
         &mut self,
         disk: &LayeredDisk,
@@ -124,7 +131,7 @@ impl KvmMachine {
         }
         if let Some(job) = self.job(JOB).await? {
             if let Value::String(why) = &job["error"] {
-                // The guest would go on writing to a file that has no name.
+                // Kill QEMU, because the guest would keep writing to an unlinked file.
                 self.end().await?;
                 return Err(HypervisorError::Monitor(format!(
                     "cannot switch to the merged layer: {why}"

@@ -18,7 +18,7 @@ use crate::folders::remove_file;
 
 pub(super) const PREFIX: &str = "inode-";
 
-/// The alias of a file, created if necessary.
+/// Returns the alias of a file, creating or repointing the symbolic link if necessary.
 pub(super) fn of(file: &Path) -> Result<PathBuf, HypervisorError> {
     let create = || -> io::Result<PathBuf> {
         let alias = file.with_file_name(format!("{PREFIX}{}", fs::metadata(file)?.ino()));
@@ -27,7 +27,7 @@ pub(super) fn of(file: &Path) -> Result<PathBuf, HypervisorError> {
             return Ok(alias);
         }
         let part = alias.with_extension("part");
-        // Left by a crash, if it exists.
+        // Remove a temporary link that a crash may have left.
         let _ = fs::remove_file(&part);
         symlink(target, &part)?;
         durable::rename_volatile(&part, &alias).map(|()| alias)
@@ -36,10 +36,11 @@ pub(super) fn of(file: &Path) -> Result<PathBuf, HypervisorError> {
 }
 
 impl LayeredDisk {
-    /// Points each alias at its inode's present name, and removes those whose file is gone.
+    /// Points each alias at the current name of its inode, and removes the aliases of deleted files.
     pub fn repair_aliases(&self) -> Result<(), HypervisorError> {
         let mut files = BTreeMap::new();
-        // The active layer last: it wins over a second link that an interrupted snapshot left.
+        // The active layer comes last, so that its name wins over a second hard link left by an interrupted
+        // snapshot.
         for path in self
             .layers()?
             .iter()

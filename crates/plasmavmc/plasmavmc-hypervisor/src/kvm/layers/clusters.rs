@@ -1,5 +1,8 @@
-//! Compares the cluster tables of two layers (QEMU's `docs/interop/qcow2`), one table at a time. The output of `qemu-img map`
-//! has no bound.
+//! Computes the space that a merge needs by comparing the cluster tables of two layers (see QEMU's
+//! `docs/interop/qcow2`).
+//!
+//! The tables are read one at a time to limit memory use. `qemu-img map` is not used because its output is
+//! unbounded.
 
 use std::fs::File;
 use std::io;
@@ -51,7 +54,7 @@ impl Tables {
         Ok(Self { file, l1 })
     }
 
-    /// Empty if the table is not allocated.
+    /// Reads an L2 table. Returns no entries if the table is not allocated.
     fn l2(&self, index: usize) -> io::Result<Vec<u64>> {
         match self.l1.get(index).map_or(0, |entry| entry & OFFSET_MASK) {
             0 => Ok(Vec::new()),
@@ -72,7 +75,7 @@ pub(super) fn growth(parent: &Path, child: &Path) -> io::Result<Growth> {
     for index in 0..parent.l1.len().max(child.l1.len()) {
         let lower = parent.l2(index)?;
         let upper = child.l2(index)?;
-        // The table itself.
+        // An L2 table that only one layer has takes a cluster in the other.
         count(lower.len() < upper.len(), upper.len() < lower.len());
         for at in 0..lower.len().max(upper.len()) {
             let below = lower.get(at).copied().unwrap_or(0);

@@ -1,4 +1,6 @@
-//! The file operations on a layered disk. The caller owns the disk: it is the VM's task, with the volume claimed.
+//! File operations on a layered disk.
+//!
+//! The caller must have exclusive use of the disk: it is the VM's task, and it has claimed the volume.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -21,7 +23,7 @@ use crate::kvm::disk::{ensure_overlay, qemu_img, qemu_img_until};
 use crate::kvm::volume_file;
 use crate::{DiskId, DiskSpec, HypervisorError, ImageFormat};
 
-/// Time limit of what touches only headers.
+/// Timeout for operations that touch only qcow2 headers.
 const HEADER_LIMIT: Duration = Duration::from_secs(60);
 const MERGE_LIMIT: Duration = Duration::from_secs(24 * 3600);
 
@@ -30,12 +32,12 @@ const MERGE_LIMIT: Duration = Duration::from_secs(24 * 3600);
 pub struct LayeredDisk {
     /// The volume; `None` for the root disk.
     pub volume: Option<DiskId>,
-    /// The active layer. The other files are beside it.
+    /// The path of the active layer. The disk's other files are in the same directory.
     pub active: PathBuf,
 }
 
 impl LayeredDisk {
-    /// The directory of its files.
+    /// Returns the directory that holds the disk's files.
     #[must_use]
     pub fn dir(&self) -> &Path {
         self.active.parent().unwrap_or(Path::new("/"))
@@ -59,7 +61,7 @@ impl LayeredDisk {
     /// Reads the tree from the headers and pins.
     ///
     /// # Errors
-    /// When a layer or pin is unreadable. Nothing may be freed then.
+    /// Fails if a layer or pin is unreadable. The caller must not free anything in that case.
     pub fn tree(&self) -> Result<Tree, HypervisorError> {
         let layers = self.layers()?;
         let mut tree = Tree::default();
@@ -77,7 +79,8 @@ impl LayeredDisk {
         tree.head = parent(&self.active)?;
         for name in layers {
             let path = self.path(&name);
-            // First, because opening the file makes NFS refresh its link count.
+            // Read the header before the link count, because opening the file makes NFS refresh its cached
+            // attributes.
             let below = parent(&path)?;
             let links = fs::metadata(&path)
                 .map_err(HypervisorError::io("read", &path))?
@@ -95,22 +98,20 @@ impl LayeredDisk {
     /// Creates a root disk, and the VM's directory, unless they exist.
     ///
     /// # Errors
-    /// When the image cannot be used, or the file system refuses.
+    /// Fails if the image is unusable or a file cannot be created.
     pub async fn create_root(&self, disk: &DiskSpec) -> Result<(), HypervisorError> {
         self.create_dir()?;
         ensure_overlay(disk, &self.active).await
     }
 
-    /// Creates [`Self::dir`] durably, for its owner only.
-    ///
-    /// # Errors
-    /// When the file system refuses.
+    /// Creates [`Self::dir`] durably, accessible only to its owner.
     pub fn create_dir(&self) -> Result<(), HypervisorError> {
         durable::create_dir_all(self.dir(), durable::PRIVATE_DIR)
             .map_err(HypervisorError::io("create", self.dir()))
     }
 
-    /// An unused name for the next frozen layer.
+    /// Returns an unused name for the next frozen layer. Fails if the chain already has `max_depth` frozen
+    /// layers.
     pub(super) fn next_layer(&self, max_depth: usize) -> Result<LayerName, HypervisorError> {
         if Chain::read(&self.active)?.frozen.len() >= max_depth {
             return Err(HypervisorError::Invalid(format!(
@@ -127,10 +128,10 @@ impl LayeredDisk {
         Ok(LayerName::new(number))
     }
 
-    /// Freezes the active layer of a disk that nobody has open, and returns its new name.
+    /// Freezes the active layer of a disk that is not in use, and returns the layer's new name.
     ///
     /// # Errors
-    /// When somebody has it open, or the file system refuses.
+    /// Fails if another process has the disk open, or on an I/O error.
     pub async fn freeze(&self) -> Result<LayerName, HypervisorError> {
         self.expect_closed().await?;
         self.flush().await?;
@@ -140,20 +141,20 @@ impl LayeredDisk {
         Ok(layer)
     }
 
-    /// Writes the active layer's cached data to storage.
-    ///
-    /// # Errors
-    /// When the file system refuses.
+    /// Flushes the active layer's cached data to storage.
     pub async fn flush(&self) -> Result<(), HypervisorError> {
         flush(&self.active).await
     }
 
-    /// `qemu-img` is refused by the lock of a process that writes the disk.
+    /// Fails if another process has the disk open for writing, which `qemu-img` detects by the image lock.
     async fn expect_closed(&self) -> Result<(), HypervisorError> {
         volume_file::size(&self.active).await.map(drop)
     }
 
-    /// Renames the active layer to `layer` and puts an empty one on top. The disk is never without an active layer.
+    /// Renames the active layer to `layer` and puts an empty layer on top.
+    ///
+    /// The rename is a hard link followed by an atomic replacement, so the disk has an active layer even
+    /// after a crash.
     pub(super) async fn rotate(&self, layer: &LayerName, size_bytes: u64) -> Result<(), HypervisorError> {
         let frozen = self.path(layer);
         durable::hard_link(&self.active, &frozen).map_err(HypervisorError::io("link", &frozen))?;
@@ -161,10 +162,7 @@ impl LayeredDisk {
         self.create_active(layer, size_bytes).await
     }
 
-    /// Replaces the active layer by an empty one over `parent`, atomically.
-    ///
-    /// # Errors
-    /// When the file cannot be created.
+    /// Atomically replaces the active layer with an empty layer that is backed by `parent`.
     pub async fn create_active(&self, parent: &LayerName, size_bytes: u64) -> Result<(), HypervisorError> {
         let part = self.active.with_extension("part");
         let size = size_bytes.to_string();
@@ -188,7 +186,7 @@ impl LayeredDisk {
         .await;
         let created = created.and_then(|_| volume_file::put(&part, &self.active));
         if created.is_err() {
-            // The first error is the one that matters.
+            // Ignore a cleanup failure so that the original error is reported.
             let _ = fs::remove_file(&part);
         }
         created
@@ -197,10 +195,10 @@ impl LayeredDisk {
     /// Discards what was written since `layer` was frozen. The disk keeps its size.
     ///
     /// # Errors
-    /// When somebody has it open, or the layer is missing.
+    /// Fails if another process has the disk open or the layer is missing.
     pub async fn roll_back(&self, layer: &LayerName) -> Result<(), HypervisorError> {
         let then = Chain::read(&self.path(layer))?.size_bytes;
-        // A damaged active layer is a reason to roll back, and no obstacle.
+        // A damaged active layer must not prevent a rollback, because it may be the reason for one.
         let now = Header::read(&self.active).map_or(0, |header| header.size_bytes);
         if let Err(error) = self.expect_closed().await
             && error.to_string().contains("Is another process using the image")
@@ -214,7 +212,7 @@ impl LayeredDisk {
     /// Makes this disk, which no guest has used, a linked clone of a layer of `source` on the same file system.
     ///
     /// # Errors
-    /// When a layer is missing or cannot be linked.
+    /// Fails if a layer is missing or cannot be linked.
     pub async fn clone_from(&self, source: &Self, layer: &LayerName) -> Result<(), HypervisorError> {
         let chain = Chain::read(&source.path(layer))?;
         self.create_dir()?;
@@ -232,22 +230,24 @@ impl LayeredDisk {
     /// Carries out a step on layers that no QEMU has open.
     ///
     /// # Errors
-    /// When there is no space for it, or `qemu-img` or the file system refuses.
+    /// Fails if there is not enough space, if `qemu-img` fails, or on an I/O error.
     pub async fn apply(&self, step: &Step) -> Result<(), HypervisorError> {
         self.apply_until(step, std::future::pending()).await
     }
 
-    /// As [`Self::apply`], but stops safely when `cancelled` returns. The layers are unlocked afterwards.
+    /// Like [`Self::apply`], but stops safely when `cancelled` completes. The layers are unlocked when this
+    /// function returns.
     ///
     /// # Errors
-    /// As [`Self::apply`], and when it was cancelled.
+    /// Fails in the same cases as [`Self::apply`], and when it is cancelled.
     pub async fn apply_until(
         &self,
         step: &Step,
         cancelled: impl Future<Output = ()>,
     ) -> Result<(), HypervisorError> {
         if let Step::Remove(layer) = step {
-            // The header that no longer names the layer must be on storage first.
+            // Flush the other layers first. Otherwise a power loss could bring back a header that names the
+            // removed layer.
             for other in self.layers()?.iter().filter(|other| *other != layer) {
                 flush(&self.path(other)).await?;
             }
@@ -266,12 +266,14 @@ impl LayeredDisk {
         };
         match &plan.direction {
             Direction::Stream(onto) => {
-                // `qemu-img` rewrites the header without flushing first.
+                // Use `writethrough`, because `qemu-img` rewrites the header without flushing the copied data
+                // first.
                 let args = rebase_args(&child, onto, &["-t", "writethrough"]);
                 qemu_img_until(&args, MERGE_LIMIT, interrupt).await.map(drop)
             }
             Direction::Commit(parent) => {
-                // `-d` leaves the child intact, so it hides a partly written parent. The default cache mode never syncs.
+                // `-d` leaves the child intact, so the child hides a partly written parent. `writeback` is
+                // needed because the default cache mode never syncs.
                 let words = ["commit", "-q", "-d", "-t", "writeback", "-f", "qcow2", "--"].map(OsStr::new);
                 qemu_img_until(
                     &[&words[..], &[child.as_os_str()]].concat(),
@@ -285,7 +287,7 @@ impl LayeredDisk {
         }
     }
 
-    /// What lies below the lowest layer of the active chain.
+    /// Returns the backing file of the lowest layer in the active chain.
     pub(super) fn base(&self) -> Result<Backing, HypervisorError> {
         let lowest = Chain::read(&self.active)?.frozen.pop();
         let lowest = lowest.map_or_else(|| self.active.clone(), |layer| self.path(&layer));
@@ -296,7 +298,7 @@ impl LayeredDisk {
     /// to move the disk to another node.
     ///
     /// # Errors
-    /// When a directory cannot be listed.
+    /// Fails if a directory cannot be listed.
     pub fn frozen_files(&self) -> Result<Vec<PathBuf>, HypervisorError> {
         let mut files: Vec<PathBuf> = self.layers()?.iter().map(|name| name.as_str().into()).collect();
         for snapshot in self.snapshots()? {
@@ -310,10 +312,11 @@ impl LayeredDisk {
         Ok(files)
     }
 
-    /// Copies the image's data into the layers that lie on it, which nobody has open, so that the disk can be a volume.
+    /// Copies the base image's data into the layers that it backs, so that the disk no longer needs the image
+    /// and can become a volume. The disk must not be in use.
     ///
     /// # Errors
-    /// When a layer is damaged or cannot be written.
+    /// Fails if a layer is damaged or cannot be written.
     pub async fn absorb_image(&self) -> Result<(), HypervisorError> {
         let mut paths: Vec<_> = self.layers()?.iter().map(|layer| self.path(layer)).collect();
         paths.push(self.active.clone());
@@ -333,7 +336,7 @@ impl LayeredDisk {
     /// Points layers that were copied from another node at this node's copy of the image.
     ///
     /// # Errors
-    /// When a layer is damaged or cannot be written.
+    /// Fails if a layer is damaged or cannot be written.
     pub async fn adopt_copied(&self, image: &Path, format: ImageFormat) -> Result<(), HypervisorError> {
         let wanted = Backing::Image {
             path: image.to_owned(),
@@ -382,7 +385,7 @@ fn rebase_args<'a>(layer: &'a Path, onto: &'a Backing, flags: &[&'static str]) -
     args
 }
 
-/// The names in a directory; none if it does not exist.
+/// Lists the file names in a directory. A missing directory counts as empty.
 pub(super) fn names(dir: &Path) -> Result<Vec<String>, HypervisorError> {
     let name = |entry: io::Result<fs::DirEntry>| Ok(entry?.file_name().to_string_lossy().into_owned());
     match fs::read_dir(dir).and_then(|entries| entries.map(name).collect()) {

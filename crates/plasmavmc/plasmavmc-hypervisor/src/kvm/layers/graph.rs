@@ -14,22 +14,24 @@ use crate::{HypervisorError, ImageFormat};
 const COUNTER_DIGITS: usize = 4;
 /// The L2 cache of a frozen layer or image. QEMU's default, which the active layer keeps, grows with the disk up to 32 MiB.
 const FROZEN_CACHE_BYTES: u64 = 1 << 20;
-/// The most that QEMU caches for one disk: 32 MiB each for the active layer and for the target of a backup or merge, and for
-/// each frozen layer its L2 cache, L1 table and refcounts.
+/// Upper bound on QEMU's metadata caches for one disk: 32 MiB each for the active layer and for the target of
+/// a backup or merge, plus 2 MiB per frozen layer for its L2 cache, L1 table and refcounts.
 pub(in crate::kvm) const DISK_CACHES_MIB: u64 = 2 * 32 + 2 * super::MAX_DEPTH as u64;
 
-/// The `blockdev-add` options of a disk with its whole chain. Every file is spelled out, so QEMU never follows a name in a
-/// header, which the previous QEMU process could write: only `image` can lie below the layers.
+/// Returns the `blockdev-add` options for a disk and its whole backing chain.
+///
+/// Every file is listed explicitly, so QEMU never follows a backing file name from a header, which the
+/// previous QEMU process could have modified. The only file allowed below the layers is `image`.
 ///
 /// # Errors
-/// When a layer is missing or damaged.
+/// Fails if a layer is missing or damaged.
 pub fn blockdev(
     name: &str,
     active: &Path,
     image: Option<(&Path, ImageFormat)>,
 ) -> Result<Value, HypervisorError> {
     if !active.exists() {
-        // QEMU reports it.
+        // Leave it to QEMU to report the missing file.
         return active_node(name, active, Value::Null);
     }
     let chain = Chain::read(active)?;
@@ -74,7 +76,8 @@ fn options(format: ImageFormat, read_only: bool) -> Value {
 
 fn node(path: &Path, format: ImageFormat, read_only: bool, backing: Value) -> Result<Value, HypervisorError> {
     let mut node = options(format, read_only);
-    // Read-only while the guest is here but does not write: before and after a migration.
+    // `auto-read-only` keeps the file read-only while this QEMU has it open but must not write: before and
+    // after a migration.
     node["file"] =
         json!({ "driver": "file", "filename": utf8(path)?, "locking": "on", "auto-read-only": true });
     if format == ImageFormat::Qcow2 {
@@ -83,7 +86,8 @@ fn node(path: &Path, format: ImageFormat, read_only: bool, backing: Value) -> Re
     Ok(node)
 }
 
-/// How many snapshots lie between the start and this node, if it is a node of `disk`.
+/// Returns the counter in a node's name, which increases with each snapshot since QEMU started. Returns
+/// `None` if the node does not belong to `disk`.
 pub(in crate::kvm) fn counter(node: &str, disk: &str) -> Option<u16> {
     match node.strip_prefix(disk)? {
         "" => Some(0),
@@ -105,7 +109,7 @@ pub(super) fn next_name(node: &str, disk: &str) -> Result<String, HypervisorErro
     })
 }
 
-/// The name that ranks just below `node`'s.
+/// Returns the node name whose counter is one less than that of `node`, or `None` if the counter is zero.
 pub(super) fn previous_name(node: &str, disk: &str) -> Option<String> {
     Some(match counter(node, disk)?.checked_sub(1)? {
         0 => disk.to_owned(),

@@ -1,5 +1,6 @@
-//! Reads the size and backing file from a qcow2 header (QEMU's `docs/interop/qcow2`). `qemu-img` would be refused while a
-//! guest has the file open.
+//! Reads the size and backing file from a qcow2 header (see QEMU's `docs/interop/qcow2`).
+//!
+//! `qemu-img` cannot be used for this, because the image lock blocks it while a guest has the file open.
 
 use std::fs::File;
 use std::io::Read;
@@ -8,12 +9,12 @@ use std::path::{Path, PathBuf};
 use super::LayerName;
 use crate::{HypervisorError, ImageFormat};
 
-/// The header, its extensions and the backing file's name lie in the first cluster.
+/// The qcow2 cluster size. The first cluster holds the header, its extensions and the backing file name.
 pub(super) const CLUSTER_BYTES: u64 = 64 << 10;
 const BACKING_FORMAT_EXTENSION: u64 = 0xe279_2aca;
 const EXTERNAL_DATA_FILE: u64 = 1 << 2;
 
-/// What lies below a layer.
+/// The backing file of a layer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Backing {
     None,
@@ -22,7 +23,7 @@ pub(super) enum Backing {
 }
 
 impl Backing {
-    /// The file name and format as a header has them.
+    /// Returns the backing file name and format as they appear in a header.
     pub(super) fn file_and_format(&self) -> Option<(&Path, ImageFormat)> {
         match self {
             Self::None => None,
@@ -95,7 +96,7 @@ fn parse(bytes: &[u8]) -> Option<Header> {
             path: name.into(),
             format: known
                 .into_iter()
-                .find(|known| known.as_str().as_bytes() == format)?,
+                .find(|candidate| candidate.as_str().as_bytes() == format)?,
         }
     } else {
         Backing::Layer(LayerName::parse(name)?)

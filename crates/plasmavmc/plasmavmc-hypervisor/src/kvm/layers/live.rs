@@ -4,8 +4,9 @@
 //!   write snapshot.json ─> rename each active layer, create an empty one ─> one QMP transaction ─> remove snapshot.json
 //! ```
 //!
-//! The files change first. Until the transaction QEMU writes to the renamed layer, which the empty one reads through, so
-//! nothing is lost if QEMU dies. If the agent dies or QEMU refuses, the record tells which renames to undo.
+//! The files change first. Until the transaction, QEMU keeps writing to the renamed layer. That layer backs
+//! the new empty one, so no write is lost if QEMU crashes. If the agent crashes or QEMU rejects the
+//! transaction, `snapshot.json` lists the renames to undo.
 
 use std::fs;
 use std::io;
@@ -27,38 +28,39 @@ use crate::{DiskId, HypervisorError};
 
 const RECORD: &str = "snapshot.json";
 
-/// The layers of a running guest's disks.
+/// Snapshot and merge operations on the disks of a running guest.
 pub trait LiveLayers: Send {
     /// Freezes the active layers of all `disks` at one point in time and returns their new names, in the same order.
     ///
     /// # Errors
-    /// When a disk is busy or not open; then nothing has changed.
+    /// Fails if a disk is busy or not open. In that case nothing has changed.
     fn freeze<'a>(
         &'a mut self,
         disks: &'a [LayeredDisk],
     ) -> BoxFuture<'a, Result<Vec<LayerName>, HypervisorError>>;
 
-    /// Starts a step on the active chain, or prepares it; choose the next step afresh once it is done. Returns `false` while another job runs.
+    /// Starts a step on the active chain, or only prepares it, so the caller must compute the next step again
+    /// once the merge is done. Returns `false` if another job is running.
     ///
     /// # Errors
-    /// When there is no space for it, or QEMU refuses.
+    /// Fails if there is not enough space or QEMU rejects the job.
     fn begin_merge<'a>(
         &'a mut self,
         disk: &'a LayeredDisk,
         step: &'a Step,
     ) -> BoxFuture<'a, Result<bool, HypervisorError>>;
 
-    /// Whether the merge has completed.
+    /// Returns whether the merge has completed.
     ///
     /// # Errors
-    /// Why it failed.
+    /// Returns the reason if the merge failed.
     fn merge_is_done(&mut self) -> BoxFuture<'_, Result<bool, HypervisorError>>;
 
-    /// Cancels a merge and undoes an interrupted snapshot, so that QEMU's chains are those of the files. Must be called after
-    /// adopting a guest, before anything else touches its disks.
+    /// Cancels any merge and undoes an interrupted snapshot, so that QEMU's backing chains match the files.
+    /// Must be called after adopting a guest, before anything else touches its disks.
     ///
     /// # Errors
-    /// When the monitor does not answer.
+    /// Fails if the QMP monitor does not respond.
     fn settle(&mut self) -> BoxFuture<'_, Result<(), HypervisorError>>;
 }
 
@@ -93,9 +95,11 @@ impl LiveLayers for KvmMachine {
     }
 }
 
+/// The change that a snapshot makes to one disk, as recorded in `snapshot.json`.
 #[derive(Debug, Serialize, Deserialize)]
 struct Pivot {
     disk: LayeredDisk,
+    /// The name that the active layer is renamed to.
     layer: LayerName,
     /// The node of the new active layer.
     node: String,
@@ -128,7 +132,8 @@ impl KvmMachine {
         Ok(nodes)
     }
 
-    /// The node that the guest writes to, of a volume or the root disk, as `query-named-block-nodes` describes it.
+    /// Returns the node that the guest writes to, as `query-named-block-nodes` describes it. `None` for
+    /// `volume` selects the root disk.
     pub(in crate::kvm) async fn active_node(
         &mut self,
         volume: Option<&DiskId>,
@@ -136,7 +141,7 @@ impl KvmMachine {
         Ok(self.nodes_of(volume).await?.into_iter().next())
     }
 
-    /// The name of that node, which changes with each snapshot.
+    /// Returns the name of the active node, which changes with each snapshot.
     pub(in crate::kvm) async fn active_name(
         &mut self,
         volume: Option<&DiskId>,
@@ -145,7 +150,7 @@ impl KvmMachine {
         Ok(name_of(&node).to_owned())
     }
 
-    /// Freezes the active layers unless a disk has `max_depth` frozen ones.
+    /// Freezes the active layers. Fails if a disk already has `max_depth` frozen layers.
     pub(super) async fn freeze_below(
         &mut self,
         disks: &[LayeredDisk],
@@ -184,13 +189,15 @@ impl KvmMachine {
             actions.push(json!({ "type": "blockdev-snapshot", "data": { "node": name_of(node), "overlay": pivot.node } }));
             bitmaps.extend(carry_bitmaps(node, &pivot.node));
         }
-        // After the snapshots, which hold back writes until the transaction ends.
+        // The bitmap actions come after the snapshot actions, which block guest writes until the transaction
+        // ends.
         actions.extend(bitmaps);
         self.ask("transaction", json!({ "actions": actions })).await?;
         Ok(pivots.into_iter().map(|pivot| pivot.layer).collect())
     }
 
-    /// Keeps the renames that QEMU has followed and undoes the others.
+    /// Resolves the recorded snapshot: keeps the renames of disks that QEMU has switched to the new layer,
+    /// and undoes the others.
     async fn finish_freeze(&mut self) -> Result<(), HypervisorError> {
         for Pivot { disk, layer, node } in self.read_record::<Vec<Pivot>>(RECORD)?.unwrap_or_default() {
             match self.node(&node).await? {
@@ -203,8 +210,8 @@ impl KvmMachine {
                 None => {}
             }
             if Chain::read(&disk.active)?.frozen.first() == Some(&layer) {
-                // The guest flushes this file itself, and syncing it here could be slow or fail. Only the name must be
-                // durable before the guest's next flush is relied on.
+                // The guest flushes this file itself, and syncing it here could be slow or fail. Only the
+                // rename must be durable before the guest's next flush, so only the directory is synced.
                 durable::rename_volatile(&disk.path(&layer), &disk.active)
                     .map_err(HypervisorError::io("restore", &disk.active))?;
                 disk.sync()?;
@@ -215,7 +222,8 @@ impl KvmMachine {
         remove_file(&self.folder().join(RECORD))
     }
 
-    /// A record is valid only for the QEMU process that it was written for.
+    /// Durably records an operation in progress. The record includes QEMU's pid and start time, because it is
+    /// valid only for that process.
     pub(super) fn write_record(&self, name: &str, record: &impl Serialize) -> Result<(), HypervisorError> {
         let info = crate::Machine::info(self);
         serde_json::to_vec(&(info.pid, info.started_at_unix_ms, record))
@@ -224,6 +232,7 @@ impl KvmMachine {
             .map_err(HypervisorError::io("write", self.folder().join(name)))
     }
 
+    /// Reads a record. Returns `None` if it does not exist or was written for another QEMU process.
     pub(super) fn read_record<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, HypervisorError> {
         let path = self.folder().join(name);
         let info = crate::Machine::info(self);
@@ -241,7 +250,8 @@ fn no_such_disk() -> HypervisorError {
     HypervisorError::Invalid("the guest does not have that disk".to_owned())
 }
 
-/// A QEMU that opened a layer by its own name would reopen the wrong file after a rename.
+/// Checks that QEMU opened the node through its alias. A QEMU that used the layer's own name would reopen the
+/// wrong file after a rename.
 pub(super) fn expect_alias(node: &Value) -> Result<(), HypervisorError> {
     if node["file"]
         .as_str()
@@ -255,7 +265,8 @@ pub(super) fn expect_alias(node: &Value) -> Result<(), HypervisorError> {
     })
 }
 
-/// Actions that continue a node's dirty bitmaps on its successor, so that the next backup stays incremental.
+/// Returns the transaction actions that copy a node's dirty bitmaps to its successor, so that the next backup
+/// stays incremental.
 pub(super) fn carry_bitmaps(node: &Value, successor: &str) -> Vec<Value> {
     let bitmaps = node["dirty-bitmaps"].as_array().into_iter().flatten();
     let usable = bitmaps.filter(|bitmap| bitmap["name"].is_string() && bitmap["inconsistent"] != true);

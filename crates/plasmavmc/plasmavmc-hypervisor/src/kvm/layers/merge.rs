@@ -22,6 +22,8 @@ pub(super) const JOB: &str = "merge";
 const RECORD: &str = "merge.json";
 const CANCEL_LIMIT: Duration = Duration::from_secs(60);
 
+/// A merge in progress. It is written to `merge.json` before the job starts, so that a restarted agent can
+/// finish or cancel it.
 #[derive(Debug, Serialize, Deserialize)]
 struct Merge {
     disk: LayeredDisk,
@@ -53,7 +55,8 @@ impl KvmMachine {
         if let (Step::Flatten, Some(parent)) = (step, before.frozen.first())
             && Header::read(&disk.path(parent))?.size_bytes < before.size_bytes
         {
-            // A stream needs a parent of the disk's full size; see `plan`.
+            // A stream needs a parent with the disk's full size (see `plan`), so freeze the active layer to
+            // create one.
             self.freeze_below(std::slice::from_ref(disk), MAX_DEPTH + 1)
                 .await?;
         }
@@ -110,7 +113,8 @@ impl KvmMachine {
             (Direction::Commit(parent), None) => {
                 let pair = (&nodes[0], &nodes[index(parent)?]);
                 let Some(commit) = self.prepare_active_commit(disk, parent, pair).await? else {
-                    // The next step merges the layer that is frozen here, which frees its node's name.
+                    // The active node has the disk's first name, so no name is left for the parent. Freeze
+                    // the active layer instead: the next step merges that layer, which frees the name.
                     self.freeze_below(std::slice::from_ref(disk), MAX_DEPTH + 1)
                         .await?;
                     return Ok(true);
@@ -136,7 +140,7 @@ impl KvmMachine {
         if matches!(ended, Ok(None)) {
             return Ok(false);
         }
-        // Also after an error: the job may be holding the guest's requests back.
+        // Clean up even after an error, because the job may be blocking the guest's I/O.
         self.cancel_merges().await?;
         let job = ended?.unwrap_or_default();
         if Chain::read(&merge.disk.active)?.frozen.len() >= merge.depth {
@@ -146,7 +150,8 @@ impl KvmMachine {
         Ok(true)
     }
 
-    /// Returns the job's last state once it has nothing more to copy.
+    /// Advances the job by one step. Returns the job's last state once it has nothing more to copy, and
+    /// `None` until then.
     async fn advance_merge(&mut self, merge: &Merge) -> Result<Option<Value>, HypervisorError> {
         let job = self.job(JOB).await?.unwrap_or_default();
         match (job["status"].as_str(), &merge.stream_node, &merge.active_commit) {
@@ -173,7 +178,8 @@ impl KvmMachine {
         Ok(None)
     }
 
-    /// Ends a merge, which would block other jobs on its disk. An unfinished one is started again later.
+    /// Ends any merge, because it would block other jobs on its disk. An unfinished merge is started again
+    /// later.
     pub(in crate::kvm) async fn cancel_merges(&mut self) -> Result<(), HypervisorError> {
         if !self.folder().join(RECORD).exists() {
             return Ok(());
@@ -197,7 +203,7 @@ impl KvmMachine {
 
     pub(super) async fn close_unused_nodes(&mut self, disk: &LayeredDisk) -> Result<(), HypervisorError> {
         for node in self.nodes_of(disk.volume.as_ref()).await?.iter().skip(1) {
-            // Refused for the nodes that are still in the chain.
+            // QEMU rejects this for nodes that are still in the chain, so errors are ignored.
             let _ = self
                 .ask("blockdev-del", json!({ "node-name": node["node-name"] }))
                 .await;
@@ -205,7 +211,7 @@ impl KvmMachine {
         Ok(())
     }
 
-    /// Brings the files in line with what the job has made of QEMU's chain.
+    /// Updates the files, aliases and permissions to match QEMU's backing chain after the job has ended.
     async fn finish_merge(&mut self, merge: Merge) -> Result<(), HypervisorError> {
         let disk = &merge.disk;
         self.close_unused_nodes(disk).await?;

@@ -11,9 +11,10 @@
 //! ```
 //!
 //! Invariants:
-//! * The qcow2 headers are the only record of the tree. They name their parents relatively, so every layer opens with `qemu-img`.
-//! * After every single file operation, each pinned layer and the active layer read as they should. An interrupted
-//!   step leaves only unpinned layers, which [`Tree::next_step`] removes or merges.
+//! * The qcow2 headers are the only record of the tree. They name their parents by relative path, so
+//!   `qemu-img` can open every layer.
+//! * After each individual file operation, every pinned layer and the active layer have the correct contents.
+//!   An interrupted step leaves only unpinned layers, which [`Tree::next_step`] removes or merges.
 //! * A layer with more than one hard link is never written.
 
 mod active_commit;
@@ -44,12 +45,12 @@ pub use plan::largest_layer_bytes;
 pub(super) use relocate::RELOCATE;
 pub use tree::{LayerName, MAX_DEPTH, Step, Tree};
 
-/// The files that a disk is read from.
+/// The backing chain of a layer: the files that its data is read from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Chain {
     /// The frozen layers below the top layer, nearest first.
     pub frozen: Vec<LayerName>,
-    /// The base image, as the lowest layer names it.
+    /// The path of the base image, from the header of the lowest layer.
     pub image: Option<PathBuf>,
     /// The virtual size of the top layer.
     pub size_bytes: u64,
@@ -65,7 +66,7 @@ impl Chain {
     /// Reads the chain below a layer. Works while QEMU has the files open.
     ///
     /// # Errors
-    /// When a layer is missing or damaged.
+    /// Fails if a layer is missing or damaged.
     pub fn read(top: &Path) -> Result<Self, HypervisorError> {
         let mut header = Header::read(top)?;
         let mut chain = Self {

@@ -10,13 +10,13 @@ use crate::kvm::machine::KvmMachine;
 #[derive(Debug, Clone)]
 pub(super) struct BlockNode {
     pub(super) name: String,
-    /// The node of its file.
+    /// The name of the protocol node that holds the file.
     file: String,
     pub(super) backing: Option<String>,
 }
 
 impl KvmMachine {
-    /// A disk's active node and those below it, including the image's.
+    /// Returns a disk's active node and its backing nodes, including the image's, from top to bottom.
     pub(super) async fn chain_nodes(&mut self, active: &str) -> Result<Vec<BlockNode>, HypervisorError> {
         let devices = self.ask("query-blockstats", json!({})).await?;
         let name = |node: &Value| node["node-name"].as_str().map(str::to_owned);
@@ -34,7 +34,7 @@ impl KvmMachine {
         Ok(chains.max_by_key(Vec::len).unwrap_or_default())
     }
 
-    /// As [`super::largest_layer_bytes`], for an open disk.
+    /// Like [`super::largest_layer_bytes`], but for a disk that QEMU has open.
     pub(in crate::kvm) async fn largest_layer_bytes(&mut self, active: &str) -> Result<u64, HypervisorError> {
         let chain = self.chain_nodes(active).await?;
         let nodes = self
@@ -49,7 +49,8 @@ impl KvmMachine {
             .unwrap_or(0))
     }
 
-    /// Gives a layer's node the options of a frozen or an active layer, and puts it on `node.backing`.
+    /// Reopens a layer's node with the options of a frozen or an active layer, and with `node.backing` as its
+    /// backing node.
     pub(super) async fn reopen(&mut self, node: &BlockNode, frozen: bool) -> Result<(), HypervisorError> {
         let mut options = graph::layer_options(frozen);
         options["node-name"] = node.name.as_str().into();
@@ -60,7 +61,8 @@ impl KvmMachine {
             .map(drop)
     }
 
-    /// Makes the layer below `active` read-only, with a small cache, if it has been written to. A failure costs only memory.
+    /// Reopens the layer below `active` read-only and with a small cache, if it was opened for writing. A
+    /// failure only wastes memory, so it is logged and ignored.
     pub(super) async fn freeze_parent(&mut self, active: &str) -> Result<(), HypervisorError> {
         // Nodes with generated names were frozen from the start, and QEMU does not reopen them.
         if let Some(node) = self.chain_nodes(active).await?.get(1)

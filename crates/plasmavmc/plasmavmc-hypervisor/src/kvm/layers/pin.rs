@@ -1,5 +1,7 @@
-//! Pins: the record, in a disk's own directory, that a snapshot needs a layer. They stay with a shared volume when its VM
-//! moves, and only an explicit deletion removes them.
+//! Pins, which record that a snapshot needs a layer.
+//!
+//! A pin is stored in the disk's own directory, so it stays with a shared volume when the VM moves. Only an
+//! explicit deletion removes it.
 
 use std::fs;
 use std::io;
@@ -17,18 +19,18 @@ pub(super) const SNAPSHOTS: &str = "snapshots";
 const PIN: &str = "pin.json";
 const VERSION: u32 = 1;
 
-/// What a disk knows of one snapshot.
+/// A disk's record of one snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pin {
     version: u32,
-    /// The layer that has the disk's contents.
+    /// The layer that holds the disk's contents at the time of the snapshot.
     pub layer: LayerName,
     /// The VM that the snapshot belongs to.
     pub vm: MachineId,
 }
 
 impl Pin {
-    /// A pin in the current format.
+    /// Creates a pin in the current format version.
     #[must_use]
     pub const fn new(layer: LayerName, vm: MachineId) -> Self {
         Self {
@@ -47,9 +49,6 @@ impl LayeredDisk {
     }
 
     /// Creates [`Self::snapshot_dir`] durably.
-    ///
-    /// # Errors
-    /// When the file system refuses.
     pub fn create_snapshot_dir(&self, snapshot: &DiskId) -> Result<PathBuf, HypervisorError> {
         let dir = self.snapshot_dir(snapshot);
         self.create_dir()?;
@@ -57,10 +56,7 @@ impl LayeredDisk {
         Ok(dir)
     }
 
-    /// Records a snapshot durably, replacing an earlier pin of it.
-    ///
-    /// # Errors
-    /// When the file system refuses.
+    /// Durably records the pin of a snapshot, replacing any earlier pin of that snapshot.
     pub fn pin(&self, snapshot: &DiskId, pin: &Pin) -> Result<(), HypervisorError> {
         let dir = self.create_snapshot_dir(snapshot)?;
         serde_json::to_vec(pin)
@@ -69,10 +65,10 @@ impl LayeredDisk {
             .map_err(HypervisorError::io("write", dir.join(PIN)))
     }
 
-    /// The pin of a snapshot, if this disk has it.
+    /// Returns the pin of a snapshot, or `None` if this disk has none.
     ///
     /// # Errors
-    /// When it is unreadable or in a newer format.
+    /// Fails if the pin is unreadable or has a newer format version.
     pub fn pinned(&self, snapshot: &DiskId) -> Result<Option<Pin>, HypervisorError> {
         let path = self.snapshot_dir(snapshot).join(PIN);
         let read = fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice::<Pin>(&bytes)?));
@@ -90,9 +86,6 @@ impl LayeredDisk {
     }
 
     /// Deletes a snapshot's pin and files. Its layer is freed by later steps.
-    ///
-    /// # Errors
-    /// When the file system refuses.
     pub fn unpin(&self, snapshot: &DiskId) -> Result<(), HypervisorError> {
         let dir = self.snapshot_dir(snapshot);
         let all = self.dir().join(SNAPSHOTS);
@@ -100,17 +93,15 @@ impl LayeredDisk {
             return Ok(());
         }
         remove_file(&dir.join(PIN))?;
-        // A pin that came back after a power cut would name a layer that has been merged since.
+        // The removal must be durable: a pin that reappeared after a power loss could name a layer that has
+        // since been merged.
         durable::remove_dir_all(&dir).map_err(HypervisorError::io("remove", &dir))?;
-        // Fails while other snapshots remain.
+        // This fails harmlessly while other snapshots remain.
         let _ = fs::remove_dir(all);
         Ok(())
     }
 
-    /// The files in a snapshot's directory.
-    ///
-    /// # Errors
-    /// When the directory cannot be listed.
+    /// Lists the files in a snapshot's directory, except partly written ones.
     pub fn snapshot_files(&self, snapshot: &DiskId) -> Result<Vec<PathBuf>, HypervisorError> {
         let dir = self.snapshot_dir(snapshot);
         let names = super::directory::names(&dir)?;
@@ -118,10 +109,7 @@ impl LayeredDisk {
         Ok(whole.map(|name| dir.join(name)).collect())
     }
 
-    /// The snapshots that have a directory here, complete or not.
-    ///
-    /// # Errors
-    /// When the directory cannot be listed.
+    /// Lists the snapshots that have a directory on this disk, including incomplete ones.
     pub fn snapshots(&self) -> Result<Vec<DiskId>, HypervisorError> {
         let names = super::directory::names(&self.dir().join(SNAPSHOTS))?;
         Ok(names

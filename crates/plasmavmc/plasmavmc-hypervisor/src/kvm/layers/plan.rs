@@ -9,21 +9,23 @@ use super::{Chain, LayerName, LayeredDisk, Step, clusters};
 use crate::HypervisorError;
 use crate::space::Reserve;
 
-/// `qemu-img rebase` syncs every write, so it is chosen only for a much smaller layer.
+/// Cost factor of `qemu-img rebase` relative to a commit. A rebase syncs every write, so it is chosen only
+/// for a much smaller layer.
 const REBASE_SLOWDOWN: u64 = 4;
-/// Without a layer or image below, it also reads all holes, about this many times faster than it copies.
+/// If the parent has no backing file, a rebase also reads all holes. That is about this many times faster
+/// than copying data.
 const HOLE_SPEEDUP: u64 = 32;
 
-/// Which way the data goes.
+/// The direction in which a merge copies data.
 #[derive(Debug)]
 pub(super) enum Direction {
-    /// Down into this parent, which then takes the child's name.
+    /// Copy the child down into this parent, which then takes the child's name.
     Commit(LayerName),
-    /// Up into the child, which then lies on this.
+    /// Copy the parent up into the child, which then gets this backing file.
     Stream(Backing),
 }
 
-/// A merge that fits.
+/// A merge for which there is enough free space.
 #[derive(Debug)]
 pub(super) struct Plan {
     /// The upper layer; `None` for the active one.
@@ -39,10 +41,11 @@ fn allocated_bytes(path: &Path) -> Result<u64, HypervisorError> {
         * 512)
 }
 
-/// A low estimate of the space that a copy of a disk takes: its layers may overlap.
+/// Returns the allocated size of a disk's largest layer. Layers may overlap, so this is a low estimate of the
+/// space that a copy of the disk needs.
 ///
 /// # Errors
-/// When a layer is missing or damaged.
+/// Fails if a layer is missing or damaged.
 pub fn largest_layer_bytes(active: &Path) -> Result<u64, HypervisorError> {
     Chain::read(active)?
         .frozen
@@ -57,7 +60,8 @@ impl LayeredDisk {
         layer.map_or_else(|| self.active.clone(), |layer| self.path(layer))
     }
 
-    /// Plans the merge that copies less, or else the one that fits. `live`: a running QEMU carries it out.
+    /// Chooses the cheaper merge direction or, if that may not fit, the direction that needs less new space.
+    /// `live` means that a running QEMU performs the merge.
     pub(super) async fn plan(&self, step: &Step, live: bool) -> Result<Plan, HypervisorError> {
         let reserve = Reserve::new(self.dir());
         let (parent, child) = match step {
@@ -96,7 +100,8 @@ impl LayeredDisk {
         let can_stream = !live || size_bytes >= Header::read(&upper)?.size_bytes;
         let mut stream = can_stream && stream_cost < down_bytes;
         if reserve.check(if stream { up_bytes } else { down_bytes }).is_err() {
-            // What both layers have takes no new space, and such a merge is the one that frees most.
+            // Compute the exact growth. Clusters that both layers have need no new space, and merges with
+            // many such clusters free the most.
             let growth = tokio::task::spawn_blocking(move || clusters::growth(&lower, &upper)).await;
             let growth = growth.map_err(std::io::Error::other).flatten();
             let growth = growth.map_err(HypervisorError::io("read the layers in", self.dir()))?;
@@ -138,7 +143,7 @@ mod tests {
         volume_file::empty(&disk.path(&parent), 1 << 20).await.unwrap();
         for (size_bytes, streams) in [(1 << 20, true), (8 << 20, false)] {
             disk.create_active(&parent, size_bytes).await.unwrap();
-            // Makes the parent the cheaper one to copy.
+            // Enlarge the active layer so that the parent is cheaper to copy.
             let mut active = fs::File::options().append(true).open(&disk.active).unwrap();
             active.write_all(&vec![1; 1 << 20]).unwrap();
             let plan = disk.plan(&Step::MergeActive(parent.clone()), true).await.unwrap();

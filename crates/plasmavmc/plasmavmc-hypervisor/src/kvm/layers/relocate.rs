@@ -1,11 +1,12 @@
-//! Moves a disk of a running guest to other storage of its host.
+//! Moves a disk of a running guest to other storage on the same host.
 //!
 //! ```text
 //!   mirror ──ready──> job-complete ──pending──> job-finalize: the guest uses the new copy
 //!                                       └─────> job-cancel:   it keeps the old one
 //! ```
 //!
-//! While the job is pending, both copies read the same and QEMU holds the guest's requests, so either may be chosen.
+//! While the job is pending, both copies have the same contents and QEMU blocks the guest's I/O, so either
+//! copy may be chosen.
 
 use std::time::Duration;
 
@@ -23,9 +24,10 @@ use crate::{DiskId, HypervisorError, Machine, VolumeDisk};
 
 pub(in crate::kvm) const RELOCATE: &str = "relocate";
 const RECORD: &str = "relocate.json";
-/// How long the job may take to catch up with the guest a second time.
+/// How long the job may take, after `job-complete`, to catch up with the guest's latest writes.
 const CATCH_UP_LIMIT: Duration = Duration::from_secs(120);
 
+/// A relocation in progress, written to `relocate.json` before the job starts.
 #[derive(Serialize, Deserialize)]
 struct Relocation {
     /// `None` for a root disk, which becomes the boot volume.
@@ -48,7 +50,8 @@ impl KvmMachine {
         } else {
             name
         };
-        // A volume has no image below it.
+        // A volume has no base image, so an active layer that is backed directly by an image is copied
+        // together with the image's data.
         let chain = Chain::read(&from.active)?;
         let sync = if chain.frozen.is_empty() && chain.image.is_some() {
             "full"
@@ -73,11 +76,13 @@ impl KvmMachine {
         self.ask("blockdev-mirror", job).await.map(drop)
     }
 
+    /// Drives the mirror job to the pending state. The guest's I/O then stays blocked until `end_relocation`.
     pub(in crate::kvm) async fn hold_relocation(&mut self) -> Result<(), HypervisorError> {
         let record: Relocation = self
             .read_record(RECORD)?
             .ok_or_else(|| HypervisorError::Invalid("no disk is being moved".to_owned()))?;
-        // From here on the mirrored writes keep the bitmaps current, so that the next backup stays incremental.
+        // Copy the dirty bitmaps so that the next backup stays incremental. From then on, the mirrored writes
+        // keep them current.
         let source = self.node(&record.source_node).await?.unwrap_or_default();
         self.ask(
             "transaction",
@@ -100,6 +105,8 @@ impl KvmMachine {
         Ok(())
     }
 
+    /// Ends the relocation. The guest switches to the new copy if `switch` is set, and keeps the old one
+    /// otherwise.
     pub(in crate::kvm) async fn end_relocation(&mut self, switch: bool) -> Result<(), HypervisorError> {
         let Some(record) = self.read_record::<Relocation>(RECORD)? else {
             return Ok(());
@@ -122,7 +129,7 @@ impl KvmMachine {
         }
         if let Some(job) = self.job(RELOCATE).await? {
             if let Some(why) = job["error"].as_str() {
-                // The guest would keep writing to a copy that is about to be discarded.
+                // Kill QEMU, because the guest would keep writing to a copy that is about to be discarded.
                 self.end().await?;
                 return Err(HypervisorError::Monitor(format!(
                     "cannot switch to the moved disk: {why}"

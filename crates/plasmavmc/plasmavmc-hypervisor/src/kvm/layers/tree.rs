@@ -1,14 +1,15 @@
-//! The tree of a disk's layers, and the next step that frees space in it. No I/O.
+//! The tree of a disk's layers, and the choice of the next step that frees space in it. This module does no
+//! I/O.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Most frozen layers below an active layer. A snapshot that would exceed it is refused.
+/// Maximum number of frozen layers below an active layer. A snapshot that would exceed it is refused.
 pub const MAX_DEPTH: usize = 48;
-/// Beyond this depth the active layer gets its own copy of the data. Only layers shared with clones lead here, because
-/// they cannot be merged.
+/// Chain depth above which the disk is flattened. A chain only gets this deep through layers that are shared
+/// with clones, because those cannot be merged.
 const FLATTEN_DEPTH: usize = 40;
 
 /// The file name of a frozen layer.
@@ -21,7 +22,7 @@ impl LayerName {
         Self(format!("layer-{number:x}.qcow2"))
     }
 
-    /// `None` unless the text is the name of a layer.
+    /// Returns `None` unless `text` has the form `layer-HEX.qcow2`.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let id = text.strip_prefix("layer-")?.strip_suffix(".qcow2")?;
@@ -29,7 +30,6 @@ impl LayerName {
         valid.then(|| Self(text.to_owned()))
     }
 
-    /// The file name.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -53,9 +53,9 @@ impl fmt::Display for LayerName {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Frozen {
     pub(super) parent: Option<LayerName>,
-    /// A snapshot needs its contents.
+    /// Whether a snapshot needs this layer's contents.
     pub(super) pinned: bool,
-    /// Another disk has a hard link to it.
+    /// Whether another disk has a hard link to this layer.
     pub(super) shared: bool,
 }
 
@@ -67,7 +67,8 @@ pub struct Tree {
     pub(super) head: Option<LayerName>,
 }
 
-/// One change that frees space or shortens the chain. None changes what a snapshot or the guest reads.
+/// A change that frees space or shortens the chain. No step changes the contents of a snapshot or of the
+/// guest's disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
     /// Unlink a layer that nothing depends on.
@@ -76,7 +77,7 @@ pub enum Step {
     Commit {
         /// An unpinned layer.
         parent: LayerName,
-        /// Its only child, which is frozen too.
+        /// The parent's only child, which is also frozen.
         child: LayerName,
     },
     /// Merge the active layer with its unpinned parent.
@@ -94,7 +95,9 @@ impl Tree {
             .collect()
     }
 
-    /// What to do next; `None` when nothing more can be freed.
+    /// Returns the next step, or `None` if nothing more can be freed.
+    ///
+    /// Only unpinned layers are removed or merged away, and no step writes to a shared layer.
     #[must_use]
     pub fn next_step(&self) -> Option<Step> {
         let mut merge = None;
@@ -103,9 +106,10 @@ impl Tree {
             match (children.as_slice(), self.head.as_ref() == Some(name)) {
                 ([], false) => return Some(Step::Remove(name.clone())),
                 _ if layer.shared => {}
-                // Last, because it costs the most while the guest runs.
+                // This step has the lowest priority, because it is the most expensive while the guest runs.
                 ([], true) => merge = merge.or_else(|| Some(Step::MergeActive(name.clone()))),
-                // QEMU also rewrites the header of the layer above the child.
+                // QEMU also rewrites the header of the layer above the child, so that layer must not be
+                // shared either.
                 ([(child, frozen)], false)
                     if !frozen.shared && self.children(child).all(|(_, above)| !above.shared) =>
                 {

@@ -1,4 +1,5 @@
-//! Random snapshots, rollbacks, clones and deletions on an in-memory file system, compared with plain copies of the disks.
+//! Model test of [`Tree::next_step`]. Applies random snapshots, rollbacks, clones and deletions to in-memory
+//! disks, and compares the results with full copies.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -20,8 +21,9 @@ struct File {
 struct Disk {
     active: File,
     layers: BTreeMap<LayerName, Rc<RefCell<File>>>,
-    /// The model: what each snapshot and the guest must read.
+    /// Each snapshot's layer and expected contents.
     snapshots: Vec<(LayerName, Contents)>,
+    /// The contents that the guest must read.
     expected: Contents,
 }
 
@@ -73,7 +75,8 @@ impl Disk {
         clone
     }
 
-    /// `interrupted`: the data is written, and the process dies before the step completes.
+    /// Applies a step. With `interrupted`, simulates a crash after the data is copied but before the step
+    /// completes.
     fn apply(&mut self, step: Step, interrupted: bool) {
         match step {
             Step::Remove(name) => drop(self.layers.remove(&name)),
@@ -110,7 +113,7 @@ impl Disk {
         }
     }
 
-    /// Returns how often it was flattened.
+    /// Applies steps until none is left, and returns the number of flatten steps.
     fn collect(&mut self) -> usize {
         let mut flattened = 0;
         for _ in 0..=2 * self.layers.len() {
@@ -121,7 +124,7 @@ impl Disk {
             flattened += usize::from(step == Step::Flatten);
             self.apply(step, false);
         }
-        panic!("the steps do not end");
+        panic!("the steps do not terminate");
     }
 }
 

@@ -9,9 +9,10 @@ use super::host_use::HostUse;
 use super::{PCI, USB, VFIO, link_name, list, read};
 
 const PCI_IDS: [&str; 2] = ["usr/share/misc/pci.ids", "usr/share/hwdata/pci.ids"];
-/// VFIO lets these stay with the host, whatever their group.
+/// The class of PCI-to-PCI bridges. VFIO allows them to stay with the host, whatever their IOMMU group.
 const PCI_BRIDGE: &str = "0x0604";
-/// Other bridges, system peripherals and performance counters. A server has hundreds.
+/// Class prefixes of chipset devices: bridges, system peripherals and performance counters. A server has
+/// hundreds, so they are listed only if they share an IOMMU group with another device.
 const PLATFORM_CLASSES: [&str; 7] = ["0x06", "0x0800", "0x0806", "0x0807", "0x0880", "0x1101", "0x13"];
 const CLASSES: [(&str, &str); 6] = [
     ("0x01", "storage controller"),
@@ -23,6 +24,8 @@ const CLASSES: [(&str, &str); 6] = [
 ];
 const USB_HUB: &str = "09";
 
+/// Lists the PCI and USB devices in the sysfs below `root`. PCI descriptions are reused from `known` where
+/// possible.
 pub(super) fn devices(root: &Path, known: &[HostDevice]) -> Vec<HostDevice> {
     let used = HostUse::read(root);
     let names = LazyCell::new(|| PCI_IDS.map(|path| read(root.join(path))).concat());
@@ -70,6 +73,7 @@ pub(super) fn devices(root: &Path, known: &[HostDevice]) -> Vec<HostDevice> {
     all
 }
 
+/// Returns the reason that a PCI device cannot be passed through even if the host does not use it.
 fn obstacle(device: &HostDevice, path: &Path, class: &str, used: &HostUse) -> Option<&'static str> {
     let has_driver = !["", VFIO, "pci-stub"].contains(&device.driver.as_str());
     if device.iommu_group.is_none() || read(path.join("iommu_group/name")) == "vfio-noiommu" {
@@ -108,6 +112,7 @@ fn usb(root: &Path, port: String, used: &HostUse) -> Option<HostDevice> {
     })
 }
 
+/// Looks up the vendor and product names in the text of a `pci.ids` database.
 fn pci_name(database: &str, vendor: &str, product: &str) -> Option<String> {
     let mut lines = database.split_once(&format!("\n{vendor}  "))?.1.lines();
     let vendor = lines.next()?;

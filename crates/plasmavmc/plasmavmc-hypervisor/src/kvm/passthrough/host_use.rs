@@ -9,9 +9,14 @@ const BLOCK: &str = "sys/class/block";
 const NET: &str = "sys/class/net";
 const IFF_UP: u32 = 1;
 
-/// Paths are below `/sys/devices`, where a disk or interface is inside the directories of all its controllers.
+/// A snapshot of the disks and interfaces that the host uses.
+///
+/// Paths are canonical paths below `/sys/devices`, where a disk or interface is nested in the directories of
+/// all its controllers. A prefix test therefore shows whether it depends on a device.
 pub(super) struct HostUse {
+    /// Each disk or interface in use, with the reason to report.
     used: Vec<(PathBuf, String)>,
+    /// All physical network interfaces, whether in use or not.
     interfaces: Vec<PathBuf>,
 }
 
@@ -47,7 +52,7 @@ impl HostUse {
         Self { used, interfaces }
     }
 
-    /// What the host would lose with this device.
+    /// Returns the reason if the host uses a disk or interface behind this device.
     pub(super) fn of(&self, device: &Path) -> Option<String> {
         let device = device.canonicalize().ok()?;
         self.used
@@ -63,7 +68,8 @@ impl HostUse {
     }
 }
 
-/// Names and numbers of the block devices with a mounted file system or swap. `/sys/fs` has those of all mount namespaces.
+/// Returns the names and device numbers of the block devices that hold a mounted file system or swap.
+/// `/sys/fs` is read too, because it covers all mount namespaces.
 fn mounted(root: &Path) -> BTreeSet<String> {
     let tables = ["proc/self/mountinfo", "proc/1/mountinfo", "proc/swaps"].map(|path| read(root.join(path)));
     // bcachefs separates its devices with colons.
@@ -108,7 +114,8 @@ fn is_disk_used(root: &Path, name: &str, mounted: &BTreeSet<String>) -> bool {
     }
 }
 
-/// With NVMe multipath, `nvme0n1p2` is a virtual device, and its controllers have hidden ones such as `nvme0c1n1`.
+/// Returns whether `hidden` is a path to the multipath NVMe device `disk`. With multipath, `nvme0n1p2` is a
+/// virtual device, and each controller has a hidden device such as `nvme0c1n1`.
 fn is_nvme_path(hidden: &str, disk: &str) -> bool {
     hidden.starts_with("nvme")
         && hidden

@@ -1,4 +1,4 @@
-//! Finds the host's PCI and USB devices, and takes them from the host for a guest.
+//! Discovers the host's PCI and USB devices and prepares them for passthrough to a guest.
 //!
 //! A PCI device stays bound to `vfio-pci` until the node reboots, so that the host does not scan a stopped guest's disks.
 
@@ -18,31 +18,32 @@ use crate::{HypervisorError, MachineSpec};
 const VFIO: &str = "vfio-pci";
 const PCI: &str = "sys/bus/pci/devices";
 const USB: &str = "sys/bus/usb/devices";
-/// What VFIO pins beside the guest's memory: firmware, video memory and the like.
+/// Memory that VFIO pins in addition to guest RAM, such as firmware and video memory.
 const LOCKED_OVERHEAD_MIB: u64 = 1 << 10;
 
 /// A device that QEMU can open.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Prepared {
-    /// Addresses with their IOMMU groups.
+    /// The PCI address and IOMMU group of each function.
     Pci(Vec<(String, u32)>),
-    /// Its device node.
+    /// The path of the device node.
     Usb(PathBuf),
 }
 
-/// The host's devices. Names are looked up only for those that are not in `known`.
+/// Lists the host's devices. Descriptions are looked up only for devices that are not in `known`.
 pub(super) async fn discover(known: Vec<HostDevice>) -> Vec<HostDevice> {
     let found = tokio::task::spawn_blocking(move || discovery::devices(Path::new("/"), &known));
     found.await.unwrap_or_default()
 }
 
-/// Checks the devices against what the host uses at this moment, and binds them.
+/// Checks that the host is not currently using the requested devices, and binds the PCI devices to
+/// `vfio-pci`.
 pub(super) async fn prepare(wanted: &[Functions]) -> Result<Vec<Prepared>, HypervisorError> {
     if wanted.is_empty() {
         return Ok(Vec::new());
     }
     let wanted = wanted.to_vec();
-    // A driver can take seconds to release its device.
+    // Run on a blocking thread, because a driver can take seconds to release its device.
     let prepared = tokio::task::spawn_blocking(move || {
         let checked = check(Path::new("/"), &wanted)?;
         for device in &checked {
@@ -61,7 +62,8 @@ pub(super) async fn prepare(wanted: &[Functions]) -> Result<Vec<Prepared>, Hyper
         })
 }
 
-/// How much memory QEMU must be allowed to lock. VFIO pins all of the guest's, and counts it for each container.
+/// Returns how much memory QEMU must be allowed to lock. VFIO pins all guest memory and accounts it once per
+/// container.
 pub(super) fn locked_bytes(spec: &MachineSpec, devices: &[Prepared]) -> Option<u64> {
     let count = devices
         .iter()
@@ -94,6 +96,8 @@ fn check(root: &Path, wanted: &[Functions]) -> Result<Vec<Prepared>, String> {
     wanted.iter().map(one).collect()
 }
 
+/// Binds a PCI function to `vfio-pci`. If the driver does not accept it, returns the function to its default
+/// driver.
 fn bind(address: &str) -> Result<(), String> {
     let device = Path::new("/").join(PCI).join(address);
     let driver = || link_name(device.join("driver"));
@@ -102,7 +106,8 @@ fn bind(address: &str) -> Result<(), String> {
     }
     let is_loaded = || Path::new("/sys/bus/pci/drivers").join(VFIO).exists();
     if !is_loaded() {
-        // The result is checked below. Under systemd the agent may not load modules, and its unit has done so.
+        // Success is checked below. Under systemd the agent is not allowed to load modules, but its unit has
+        // already loaded them.
         let _ = Command::new("modprobe")
             .args(["-a", "vfio_iommu_type1", "vfio_pci"])
             .output();
@@ -128,7 +133,7 @@ fn bind(address: &str) -> Result<(), String> {
     bound.and(Err(format!("vfio-pci does not accept {address}; see `dmesg`")))
 }
 
-/// Empty if the file cannot be read.
+/// Returns the trimmed contents of a file, or an empty string if it cannot be read.
 fn read(path: PathBuf) -> String {
     String::from_utf8_lossy(&fs::read(path).unwrap_or_default())
         .trim()
@@ -139,7 +144,7 @@ fn link_name(path: PathBuf) -> Option<String> {
     Some(fs::read_link(path).ok()?.file_name()?.to_str()?.to_owned())
 }
 
-/// The names in a directory, sorted.
+/// Returns the sorted file names in a directory.
 fn list(directory: PathBuf) -> Vec<String> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     let mut names: Vec<_> = entries

@@ -1,6 +1,8 @@
+//! Tests device discovery and the passthrough checks against a fake sysfs tree.
+
 use super::*;
 
-/// A host with one device of each kind, in the kernel's layout.
+/// Shell script that creates the `/sys`, `/proc` and `/run` files of a host with one device of each kind.
 const HOST: &str = r#"
 mkdir -p sys/bus/pci/devices sys/bus/usb/devices sys/class/block sys/class/net proc/self proc/spl/kstat/zfs/rpool run/udev/data
 node() { d=$PWD/sys/devices/$2; mkdir -p $d; ln -s $d sys/$1/; }

@@ -1,7 +1,8 @@
 //! One cgroup v2 per guest, with CPU, memory, I/O and task limits.
 //!
-//! The cgroups are in a tree of their own and not below the agent's. systemd cannot restart a service whose cgroup has
-//! controllers enabled for children that are still populated, and guests outlive the agent.
+//! The guests' cgroups form a separate tree instead of being nested in the agent's cgroup. Guests outlive the
+//! agent, and systemd cannot restart a service whose cgroup has controllers enabled for children that are
+//! still populated.
 
 use std::fs::{self, File};
 use std::io;
@@ -19,10 +20,12 @@ use crate::kvm::settings::Settings;
 
 const CONTROLLERS: [&str; 4] = ["cpu", "memory", "io", "pids"];
 const CPU_PERIOD_US: u64 = 100_000;
-/// QEMU's own memory, its translation cache and helper processes. Page tables and bitmaps add a share of the guest's memory.
+/// Fixed memory allowance for QEMU itself, its translation cache and helper processes.
 const OVERHEAD_MIB: u64 = 512;
+/// Page tables and bitmaps are allowed the guest's memory size divided by this number.
 const OVERHEAD_SHARE: u64 = 32;
-/// Threads beside those of the vCPUs: QEMU's worker pools, and librbd's for each volume.
+/// Threads allowed in addition to the vCPU threads, for QEMU's worker pools and those of librbd for each
+/// volume.
 const EXTRA_TASKS: u32 = 2048;
 const REMOVE_TRIES: u32 = 50;
 const REMOVE_PAUSE: Duration = Duration::from_millis(20);
@@ -36,7 +39,8 @@ impl<'a> Cgroups<'a> {
         Self(settings)
     }
 
-    /// Creates the parent and enables its controllers, or says why that is impossible. `vms` is the directory of the VMs.
+    /// Creates the parent cgroup and enables its controllers. The error explains why that is impossible.
+    /// `vms` is the directory of the VMs.
     pub(crate) fn enable(&self, vms: &Path) -> Result<(), String> {
         let parent = &self.0.cgroup;
         let above = parent.parent().unwrap_or(parent);
@@ -63,7 +67,8 @@ impl<'a> Cgroups<'a> {
         Ok(())
     }
 
-    /// The cgroup of the VM in `folder`. The hash keeps apart the agents that share a machine.
+    /// Returns the cgroup of the VM in `folder`. The name includes a hash of the path, so that agents on the
+    /// same host do not collide.
     pub(crate) fn of(&self, folder: &Path) -> Cgroup {
         let id = folder.file_name().unwrap_or_default().to_string_lossy();
         Cgroup(
@@ -111,7 +116,8 @@ impl<'a> Cgroups<'a> {
 pub(crate) struct Cgroup(PathBuf);
 
 impl Cgroup {
-    /// Allows one CPU more than the guest has, for I/O and emulation. Under contention, guests share by their vCPUs.
+    /// Sets the CPU, memory and task limits. The CPU quota is one CPU more than the guest has, for I/O and
+    /// emulation. Under contention, guests share CPU time in proportion to their vCPUs.
     pub(crate) fn set_limits(
         &self,
         vcpus: u32,
@@ -132,12 +138,12 @@ impl Cgroup {
         fs::write(&path, value).map_err(HypervisorError::io("write", path))
     }
 
-    /// A process joins by writing `0` to this file.
+    /// Opens `cgroup.procs`. A process joins the cgroup by writing `0` to this file.
     pub(super) fn open_procs(&self) -> io::Result<File> {
         File::options().write(true).open(self.0.join("cgroup.procs"))
     }
 
-    /// Kills what is left of the guest's helper processes and removes the cgroup, if there is one.
+    /// Kills any remaining helper processes of the guest and removes the cgroup, if it exists.
     pub(crate) async fn remove(&self) {
         if !self.0.exists() {
             return;
@@ -154,7 +160,7 @@ impl Cgroup {
     }
 }
 
-/// `MAJOR:MINOR` of the disk that holds `path`. `io.max` takes no partitions.
+/// Returns `MAJOR:MINOR` of the whole disk that holds `path`, because `io.max` does not accept partitions.
 fn disk_of(path: &Path) -> Option<String> {
     let number = fs::metadata(path).ok()?.dev();
     let device = PathBuf::from(format!("/sys/dev/block/{}:{}", major(number), minor(number)));
@@ -195,6 +201,7 @@ mod tests {
         };
         let cgroups = Cgroups::new(&settings);
         if let Err(why) = cgroups.enable(dir.path()) {
+            // Without access to cgroups on this host, rerun the test inside a VM.
             assert!(!test_env::is_in_guest(), "{why}");
             let test = "kvm::sandbox::cgroup::tests::the_kernel_accepts_the_limits_and_the_cgroup_is_removed_with_its_processes";
             if let Some(console) = test_env::run_in_guest(test) {

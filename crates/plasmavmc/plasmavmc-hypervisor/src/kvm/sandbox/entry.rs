@@ -1,4 +1,5 @@
-//! What a VM's process does between `fork` and `exec`.
+//! The setup that a VM's process performs between `fork` and `exec`: session, cgroup, memory lock limit,
+//! mount namespace and user.
 
 use std::ffi::CString;
 use std::fs::File;
@@ -16,27 +17,29 @@ use tokio::process::Command;
 use super::cgroup::Cgroup;
 use super::permissions::READERS;
 
-/// The kernel's default. The agent's own limit is lifted for PCI passthrough.
+/// The kernel's default `RLIMIT_MEMLOCK`. Children are reset to it, because the agent's own limit is raised
+/// for PCI passthrough.
 const DEFAULT_LOCKED_BYTES: u64 = 8 << 20;
 
 /// The mount namespace and the user of a confined process.
 #[derive(Debug)]
 pub(super) struct Confined {
     pub(super) namespace: File,
-    /// Its working directory in that namespace.
+    /// The working directory inside that namespace.
     pub(super) directory: CString,
-    /// Its user and group.
+    /// Used as both uid and gid.
     pub(super) user: u32,
-    /// It keeps `CAP_NET_BIND_SERVICE`.
+    /// Whether the process keeps `CAP_NET_BIND_SERVICE`.
     pub(super) binds_low_ports: bool,
 }
 
-/// Everything is opened beforehand, because the child of a threaded process must not allocate.
+/// The state of the `pre_exec` hook. Everything is opened before `fork`, because the child of a multithreaded
+/// process must not allocate.
 #[derive(Debug)]
 pub(super) struct Entry {
     cgroup_procs: Option<File>,
     pub(super) confined: Option<Confined>,
-    /// Descriptors that the program inherits under their numbers.
+    /// Descriptors that the program inherits with their current numbers.
     pub(super) inherited: Vec<OwnedFd>,
     pub(super) locked_bytes: Option<u64>,
 }
@@ -59,7 +62,7 @@ impl Entry {
     }
 
     fn enter(&self) -> io::Result<()> {
-        // In a session of its own, it survives the agent and the agent's terminal.
+        // Start a new session, so that the process outlives the agent and the agent's terminal.
         setsid()?;
         if let Some(mut procs) = self.cgroup_procs.as_ref() {
             procs.write_all(b"0")?;
@@ -80,7 +83,7 @@ impl Entry {
         setgroups(&[Gid::from_raw(READERS)])?;
         setgid(Gid::from_raw(confined.user))?;
         nix::sys::prctl::set_keepcaps(confined.binds_low_ports)?;
-        // Otherwise this drops every capability.
+        // `setuid` drops every capability unless `set_keepcaps` was enabled above.
         setuid(Uid::from_raw(confined.user))?;
         if confined.binds_low_ports {
             keep_only_net_bind_service()?;
@@ -89,7 +92,8 @@ impl Entry {
     }
 }
 
-/// Drops all other capabilities, and makes this one ambient so that it survives `exec` (`capabilities(7)`).
+/// Drops all capabilities except `CAP_NET_BIND_SERVICE`, and makes it ambient so that it survives `exec` (see
+/// `capabilities(7)`).
 #[expect(unsafe_code, reason = "`capset` has no wrapper in nix")]
 fn keep_only_net_bind_service() -> io::Result<()> {
     const VERSION_3: u32 = 0x2008_0522;

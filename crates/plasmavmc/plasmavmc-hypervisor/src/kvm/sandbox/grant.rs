@@ -11,12 +11,13 @@ pub(crate) enum Access {
     Read,
     /// Read and write an existing file.
     Write,
-    /// As `Write`; the file is created empty if it is missing.
+    /// Like `Write`, but the file is created empty if it is missing.
     Create,
     /// Own a directory inside the VM's directory, which is created if it is missing. Its contents are untrusted afterwards:
     /// open them with `O_NOFOLLOW`.
     Directory,
-    /// Use a character device, through a node of its own. Only at the start of the process.
+    /// Use a character device through a private device node. This can be granted only when the process
+    /// starts.
     Device,
 }
 
@@ -28,7 +29,7 @@ pub(crate) struct Grant {
 }
 
 impl Grant {
-    /// `path` is absolute.
+    /// `path` must be absolute.
     pub(crate) fn new(path: &Path, access: Access) -> Self {
         Self {
             path: path.to_owned(),
@@ -36,7 +37,8 @@ impl Grant {
         }
     }
 
-    /// The files of a block graph in the form of `blockdev-add`. Backing files are read-only, as they are in QEMU.
+    /// Returns grants for all files in a block graph given as `blockdev-add` options. Backing files are
+    /// read-only, as they are in QEMU.
     pub(crate) fn for_blockdev(node: &Value) -> Vec<Self> {
         let mut grants = Vec::new();
         collect(node, false, &mut grants);
@@ -51,7 +53,8 @@ fn collect(node: &Value, inherited_read_only: bool, grants: &mut Vec<Grant>) {
         let access = if read_only { Access::Read } else { Access::Write };
         grants.push(Grant::new(Path::new(path), access));
     }
-    // The configuration of an RBD node holds a key, so it must not go to the group of all readers.
+    // The configuration file of an RBD node holds a key. Grant `Write`, because `Read` would expose it to the
+    // group that all VMs share.
     if let Some(path) = node["conf"].as_str() {
         grants.push(Grant::new(Path::new(path), Access::Write));
     }

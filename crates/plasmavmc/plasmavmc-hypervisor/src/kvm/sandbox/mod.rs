@@ -1,9 +1,10 @@
-//! Starts the processes of a VM, confined, and gives them access to host files.
+//! Starts a VM's processes in a sandbox and gives them access to host files.
 //!
 //! A confined process runs as the VM's own user, without capabilities, in a mount namespace that holds the system's
 //! programs, the VM's directory and the files that it was granted. It can create files only in its socket directory.
 //!
-//! An agent without the privileges for this runs the same processes as itself, and granting a file does nothing.
+//! If the agent lacks the privileges for this, the processes run unconfined as the agent's user, and granting
+//! a file has no effect.
 
 mod cgroup;
 mod entry;
@@ -31,7 +32,8 @@ use entry::{Confined, Entry};
 pub(crate) use grant::{Access, Grant};
 pub(super) use namespace::{release_deleted, release_volume};
 
-/// What the agent needs to start a confined process and to manage it afterwards, with the numbers of `capabilities(7)`.
+/// The capabilities that the agent needs to start and manage a confined process, with their numbers from
+/// `capabilities(7)`.
 const CAPABILITIES: [(&str, u32); 10] = [
     ("CAP_CHOWN", 0),
     ("CAP_DAC_OVERRIDE", 1),
@@ -45,29 +47,29 @@ const CAPABILITIES: [(&str, u32); 10] = [
     ("CAP_MKNOD", 27),
 ];
 
-/// What a process takes over from the agent.
+/// Resources and privileges that a process inherits from the agent.
 #[derive(Debug, Default)]
 pub(super) struct Inherited {
-    /// Open files, under the numbers that they have here.
+    /// Open files, which keep their descriptor numbers in the child.
     pub(super) descriptors: Vec<OwnedFd>,
-    /// The right to listen on ports below 1024.
+    /// Whether the process may listen on ports below 1024.
     pub(super) binds_low_ports: bool,
-    /// How much memory it may lock.
+    /// The amount of memory that the process may lock.
     pub(super) locked_bytes: Option<u64>,
 }
 
-/// Where the processes of one VM run.
+/// The directory, user and cgroup in which one VM's processes run.
 #[derive(Debug)]
 pub(crate) struct Sandbox {
     folder: PathBuf,
-    /// `None`: not confined.
+    /// The VM's uid, or `None` if its processes are not confined.
     user: Option<u32>,
     cgroup: Option<Cgroup>,
     accelerator: AcceleratorKind,
 }
 
 impl Sandbox {
-    /// Prepares the directory of a VM that has no process.
+    /// Prepares the directory of a VM that has no running process.
     pub(super) fn prepare(
         folder: &Path,
         profile: &Profile,
@@ -84,7 +86,7 @@ impl Sandbox {
             let create = || {
                 DirBuilder::new().mode(0o700).create(&sockets)?;
                 chown(&sockets, user, user)?;
-                // An older agent finds them by these links after a rollback.
+                // After a rollback to an older release, the agent finds the sockets through these links.
                 well_known
                     .iter()
                     .try_for_each(|name| symlink(Path::new(SOCKETS).join(name), folder.join(name)))
@@ -110,7 +112,7 @@ impl Sandbox {
         self.command_inheriting(program, args, grants, log, Inherited::default())
     }
 
-    /// As [`Sandbox::command`]; the program also gets `inherited`.
+    /// Like [`Sandbox::command`], but the program also inherits `inherited`.
     pub(super) fn command_inheriting(
         &self,
         program: &str,
@@ -144,7 +146,8 @@ impl Sandbox {
     }
 }
 
-/// A command that runs `program` confined like a guest's QEMU, but without files; or why this process cannot confine.
+/// Returns a command that runs `program` confined like a guest's QEMU, but without any granted files. The
+/// error explains why the agent cannot confine processes.
 pub(super) fn trial_command(
     program: &str,
     vms: &Path,
@@ -229,7 +232,7 @@ fn confine(
     })
 }
 
-/// Resolves a program like a shell does, and its symbolic links.
+/// Looks up a program in `PATH` and resolves symbolic links.
 pub(super) fn find_program(program: &str) -> io::Result<PathBuf> {
     let search = std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin".into());
     let found = std::env::split_paths(&search)
@@ -251,6 +254,7 @@ pub(super) fn grant_running(
     }
     let mut paths = permissions::apply(folder, own_user(folder), grants).map_err(not_granted)?;
     let inode = |path: &Path| fs::metadata(path).ok().map(|found| (found.dev(), found.ino()));
+    // Skip the files that are already visible in the process's mount namespace.
     paths.retain(|path| inode(path) != inode(Path::new(&format!("/proc/{pid}/root{}", path.display()))));
     if paths.is_empty() {
         return Ok(());

@@ -1,7 +1,7 @@
 //! The mount namespace of a confined process: an empty root with the system's programs and the paths that it was granted.
 //!
-//! Every path has the same name inside as on the host. Namespaces are entered by short-lived threads, so the rest of the
-//! process stays where it is.
+//! Every path has the same name inside as on the host. Only short-lived threads enter a namespace, so the
+//! agent's other threads stay in the original one.
 
 use std::collections::BTreeSet;
 use std::ffi::CString;
@@ -21,7 +21,8 @@ use nix::unistd::{chdir, pivot_root};
 
 use crate::DiskId;
 
-/// What programs need, where it exists. None of it is secret, and `/etc/ceph`, `/run` and `/var` are left out.
+/// System paths that programs need, mounted if they exist. None of them holds secrets: `/etc/ceph`, `/run`
+/// and `/var` are left out.
 const SYSTEM: [&str; 22] = [
     "/usr",
     "/bin",
@@ -48,14 +49,14 @@ const SYSTEM: [&str; 22] = [
 ];
 const NONE: Option<&str> = None;
 
-/// A path of the host, and a mount of it that is not attached anywhere yet.
+/// A bind mount of a host path, created by `open_tree` and not yet attached to a namespace.
 struct Tree {
     path: PathBuf,
     mount: File,
 }
 
 impl Tree {
-    /// Follows symbolic links.
+    /// Clones the mount at `path`, following symbolic links.
     #[expect(unsafe_code, reason = "`open_tree` has no wrapper in nix")]
     fn open(path: &Path, recursive: bool) -> io::Result<Self> {
         let name = c_path(path)?;
@@ -72,13 +73,15 @@ impl Tree {
         })
     }
 
-    /// Makes the path lead to the same inode in the calling thread's namespace, unless it does already.
+    /// Mounts the file or directory at its original path in the calling thread's namespace, unless that path
+    /// already resolves to the same inode.
     #[expect(unsafe_code, reason = "`move_mount` has no wrapper in nix")]
     fn attach(&self) -> io::Result<()> {
         let wanted = self.mount.metadata()?;
         match fs::metadata(&self.path) {
             Ok(found) if (found.dev(), found.ino()) == (wanted.dev(), wanted.ino()) => return Ok(()),
-            // An earlier file of that name, or a directory that was created for a mount below it.
+            // The path is a stale mount of an earlier file with that name, or a directory that was created
+            // for a mount below it.
             Ok(_) => drop(umount2(&self.path, MntFlags::MNT_DETACH)),
             Err(_) if wanted.is_dir() => fs::create_dir_all(&self.path)?,
             Err(_) => {
@@ -104,7 +107,8 @@ impl Tree {
     }
 }
 
-/// Creates a namespace that holds the system's programs and `paths`. `user` gets the character `devices`.
+/// Creates a namespace that holds the system paths, `paths`, and nodes for the character `devices`, which
+/// `user` owns.
 pub(super) fn create(paths: &[PathBuf], devices: &BTreeSet<&Path>, user: u32) -> io::Result<File> {
     in_private_namespace(|| {
         let namespace = File::open("/proc/thread-self/ns/mnt")?;
@@ -112,9 +116,11 @@ pub(super) fn create(paths: &[PathBuf], devices: &BTreeSet<&Path>, user: u32) ->
         let mut links = Vec::new();
         for path in SYSTEM.map(Path::new).into_iter().filter(|path| path.exists()) {
             match fs::read_link(path) {
-                // `/lib` leads to `usr/lib`, and programs find their modules by relative paths.
+                // Keep links such as `/lib` -> `usr/lib` as links, because programs find their modules by
+                // relative paths.
                 Ok(target) if target.starts_with("usr") => links.push((target, path)),
-                // In a user namespace, a mount cannot be separated from those below it.
+                // In a user namespace, a mount cannot be cloned without its submounts, so fall back to a
+                // recursive clone.
                 _ => trees.push(Tree::open(path, false).or_else(|_| Tree::open(path, true))?),
             }
         }
@@ -128,7 +134,7 @@ pub(super) fn create(paths: &[PathBuf], devices: &BTreeSet<&Path>, user: u32) ->
         trees.iter().chain(&granted).try_for_each(Tree::attach)?;
         for (&path, device) in devices.iter().zip(numbers) {
             fs::create_dir_all(path.parent().unwrap_or(path))?;
-            // A node of its own, so that the permissions of the host's do not matter.
+            // Create a private node, so that the permissions of the host's node do not matter.
             mknod(path, SFlag::S_IFCHR, Mode::S_IRUSR | Mode::S_IWUSR, device)?;
             chown(path, Some(user), Some(user))?;
         }
@@ -145,8 +151,8 @@ pub(super) fn extend(namespace: &File, paths: &[PathBuf]) -> io::Result<()> {
     })
 }
 
-/// Unmounts the files that were deleted on the host, whose blocks the mounts would keep allocated. System files stay: a
-/// replaced `resolv.conf` is better than none.
+/// Unmounts files that were deleted on the host, because the mounts would keep their blocks allocated. System
+/// files stay mounted: an outdated `resolv.conf` is better than none.
 pub(crate) fn release_deleted(pid: u32) -> io::Result<()> {
     unmount(pid, &|source, point| {
         source.ends_with("//deleted") && !SYSTEM.contains(&point)
@@ -158,7 +164,7 @@ pub(crate) fn release_volume(pid: u32, id: &DiskId) -> io::Result<()> {
     unmount(pid, &|_, point| Path::new(point).ends_with(id.as_str()))
 }
 
-/// Unmounts what `chosen` selects by its source and its mount point.
+/// Unmounts every mount in the namespace of `pid` for which `chosen(source, mount_point)` returns true.
 fn unmount(pid: u32, chosen: &dyn Fn(&str, &str) -> bool) -> io::Result<()> {
     let table = fs::read_to_string(format!("/proc/{pid}/mountinfo"))?;
     let mounts = table.lines().filter_map(source_and_point);
@@ -180,7 +186,7 @@ pub(super) fn of_process(pid: u32) -> io::Result<File> {
     File::open(format!("/proc/{pid}/ns/mnt"))
 }
 
-/// Reads a line of `proc_pid_mountinfo(5)`.
+/// Parses the source and mount point from a line of `proc_pid_mountinfo(5)`.
 fn source_and_point(line: &str) -> Option<(&str, String)> {
     let mut fields = line.split(' ').skip(3);
     let source = fields.next()?;
@@ -211,7 +217,8 @@ fn replace_root() -> io::Result<()> {
     )?;
     chdir(STAGE)?;
     fs::create_dir("proc")?;
-    // Before Linux 5.8, and in most containers, a new instance with other options cannot be mounted.
+    // Before Linux 5.8, and in most containers, a new procfs instance with different options cannot be
+    // mounted. Fall back to a bind mount.
     mount(
         Some("proc"),
         "proc",

@@ -1,8 +1,8 @@
 //! File permissions for a VM's user.
 //!
-//! Files stay the agent's, and access is by group: the VM's own for what it writes, [`READERS`] for what several VMs may
-//! read. A confined process can therefore not create, rename or replace anything that the agent opens later, outside the
-//! directories that it owns.
+//! The agent remains the owner of the files, and access is granted by group: the VM's own group for files
+//! that it writes, and [`READERS`] for files that several VMs may read. Outside the directories that it owns,
+//! a confined process therefore cannot create, rename or replace anything that the agent opens later.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -18,7 +18,7 @@ pub(super) const READERS: u32 = FIRST_USER - 1;
 const OTHERS_READ: u32 = 0o004;
 const OTHERS_SEARCH: u32 = 0o001;
 
-/// Sets the permissions for `grants` and returns what must be mounted, directories first.
+/// Sets the permissions for `grants` and returns the paths to mount, directories first.
 pub(super) fn apply(
     folder: &Path,
     user: u32,
@@ -55,7 +55,8 @@ pub(super) fn apply(
     Ok(directories)
 }
 
-/// A volume has a directory of its own, named by its id. It is mounted whole, because its layers come and go.
+/// Returns the directory of `file` if that is a volume's directory, which is named after the volume's id. The
+/// whole directory is mounted, because layers are added and removed while the guest runs.
 fn volume_directory(file: &Path, folder: &Path) -> Option<PathBuf> {
     let directory = file.parent().filter(|directory| !directory.starts_with(folder))?;
     DiskId::try_from(directory.file_name()?.to_str()?.to_owned()).ok()?;
@@ -75,7 +76,8 @@ fn allow(grant: &Grant, user: u32) -> io::Result<()> {
             } else if found.mode() & OTHERS_READ == 0 {
                 share(path, READERS, 0o4)
             } else {
-                // Firmware and kernels are readable already, and not ours to change.
+                // The file is already world-readable, like firmware and kernels, which Hearth does not own.
+                // Leave it unchanged.
                 Ok(())
             }
         }
@@ -90,7 +92,8 @@ fn share(path: &Path, group: u32, bits: u32) -> io::Result<()> {
     }
     let granted = match chown(path, None, Some(group)) {
         Ok(()) => bits << 3,
-        // NFS with `root_squash`: a private directory above keeps other users out instead.
+        // On NFS with `root_squash`, `chown` fails. Grant the bits to all users instead, and rely on a
+        // private ancestor directory to keep them out.
         Err(error)
             if error.kind() == io::ErrorKind::PermissionDenied && is_behind_private_directory(path) =>
         {
@@ -137,7 +140,7 @@ mod tests {
             ("not a volume", Access::Write, 0o660, false),
         ] {
             let dir = tempfile::tempdir().unwrap();
-            // Any user may give a file to the group that it has already.
+            // An unprivileged user may `chown` a file to its current group, so the test does not need root.
             let group = fs::metadata(dir.path()).unwrap().gid();
             let folder = dir.path().join("vm");
             let directory = dir.path().join(parent);
