@@ -1,4 +1,4 @@
-//! What the REST API speaks of projects' networks.
+//! REST types for the private networks of projects.
 
 use hearth_types::Name;
 use serde::{Deserialize, Serialize};
@@ -25,7 +25,7 @@ pub struct Network {
     pub subnet: String,
     /// Address of the gateway, DNS resolver and metadata service, which every node provides.
     pub gateway: String,
-    /// Names of its VMs; omitted in lists.
+    /// Names of the VMs in the network; omitted in lists.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub vms: Vec<String>,
     /// Creation time (RFC 3339).

@@ -1,4 +1,7 @@
-//! The fields of a private network that [`NetworkCreate`] and [`Network`] cannot hold, because those structs may not gain any.
+//! Extended REST types and client calls for private networks.
+//!
+//! [`NetworkCreate`] and [`Network`] cannot gain fields without breaking callers, so further fields are
+//! defined here.
 
 use std::ops::Deref;
 
@@ -28,7 +31,8 @@ pub struct NetworkConfig {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1280, maximum = 9000)]
     pub mtu: Option<u16>,
-    /// Further IPv4 ranges, from /8 to /30, that NICs take allowed addresses from: pod ranges, or networks behind a router.
+    /// Additional IPv4 ranges, from /8 to /30, for the allowed addresses of NICs, such as pod ranges or
+    /// networks behind a router.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(max_items = 8)]
     pub secondary_ranges: Vec<String>,
@@ -44,7 +48,7 @@ impl From<NetworkCreate> for NetworkConfig {
     }
 }
 
-/// Changes to a private network. What is omitted stays as it is.
+/// Changes to a private network. Omitted fields are unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
@@ -53,7 +57,7 @@ pub struct NetworkUpdate {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(maximum = 9000)]
     pub mtu: Option<u16>,
-    /// Replaces its secondary ranges.
+    /// Replaces the network's secondary ranges.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(max_items = 8)]
     pub secondary_ranges: Option<Vec<String>>,
@@ -69,13 +73,13 @@ pub struct NetworkDetails {
     /// IPv6 subnet of a dual-stack network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ipv6_subnet: Option<String>,
-    /// IPv6 address of its gateway and DNS resolver.
+    /// IPv6 address of the gateway and DNS resolver.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ipv6_gateway: Option<String>,
     /// The MTU that DHCP announces; omitted for the default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mtu: Option<u16>,
-    /// Further IPv4 ranges that NICs take allowed addresses from.
+    /// Additional IPv4 ranges for the allowed addresses of NICs.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub secondary_ranges: Vec<String>,
 }
@@ -101,10 +105,7 @@ impl Deref for NetworkDetails {
 }
 
 impl PlasmaClient {
-    /// [`Self::create_network`] with all options.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Creates a network like [`Self::create_network`], but accepts all options.
     pub async fn create_network_from(
         &self,
         project: &Name,
@@ -118,10 +119,7 @@ impl PlasmaClient {
         .await
     }
 
-    /// [`Self::get_network`] with all fields.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Gets a network like [`Self::get_network`], but returns all fields.
     pub async fn get_network_details(
         &self,
         project: &Name,
@@ -132,10 +130,7 @@ impl PlasmaClient {
             .await
     }
 
-    /// Changes a network, also for its running VMs.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Updates a network. The change also applies to running VMs.
     pub async fn update_network(
         &self,
         project: &Name,

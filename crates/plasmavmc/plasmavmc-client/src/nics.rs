@@ -1,4 +1,4 @@
-//! The network interfaces (NICs) of a VM.
+//! REST types and client calls for the network interfaces (NICs) of a VM.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -10,27 +10,27 @@ use utoipa::ToSchema;
 use crate::settings::VmDetails;
 use crate::{ClientError, PlasmaClient};
 
-/// The agent feature for secondary NICs and for the options of any NIC.
+/// Agent feature flag for secondary NICs and per-NIC options.
 pub const FEATURE: &str = "nics";
-/// The agent feature for static addresses, IPv6, trunks and unfiltered NICs on bridged networks.
+/// Agent feature flag for static addresses, IPv6, trunks and unfiltered NICs on bridged networks.
 pub const BRIDGED_FEATURE: &str = "bridged_options";
 
-/// Addresses that a NIC may use besides its own.
+/// Addresses that a NIC may use in addition to its own.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct AllowedAddress {
-    /// One IPv4 address, which VMs of the project may share as a virtual IP, or a range in CIDR form, which is routed to this
-    /// NIC. A range must lie in a secondary range of the NIC's private network.
+    /// One IPv4 address, which VMs of the project may share as a virtual IP, or a range in CIDR form, which
+    /// is routed to this NIC. A range must be within a secondary range of the NIC's private network.
     #[schema(example = "10.0.0.100")]
     pub address: String,
-    /// A further source MAC address, such as VRRP's virtual one.
+    /// An additional source MAC address, such as a VRRP virtual MAC address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mac: Option<String>,
 }
 
 impl AllowedAddress {
-    /// An address or range, with an optional MAC address.
+    /// Creates an entry for an address or range, with an optional MAC address.
     #[must_use]
     pub const fn new(address: String, mac: Option<String>) -> Self {
         Self { address, mac }
@@ -42,73 +42,74 @@ impl AllowedAddress {
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct NicCreate {
-    /// Its number. Default: the lowest free one from 1. When a VM is created, 0 configures its primary NIC.
+    /// Index of the NIC. Default: the lowest free index, starting at 1. When a VM is created, index 0
+    /// configures the primary NIC.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(maximum = 7)]
     pub index: Option<u8>,
-    /// Name of its network. Default: the shared network.
+    /// Name of the network to attach to. Default: the shared network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<String>,
-    /// Its IPv4 address. Default: a free one.
+    /// IPv4 address. Default: a free address of the network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, format = "ipv4")]
     pub address: Option<Ipv4Addr>,
-    /// Its MAC address. Default: a generated one.
+    /// MAC address. Default: a generated address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mac: Option<String>,
-    /// Its security groups. Default: `default`.
+    /// Names of the security groups. Default: `default`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub security_groups: Vec<String>,
-    /// Further addresses that it may use.
+    /// Additional addresses that the NIC may use.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub allowed_addresses: Vec<AllowedAddress>,
-    /// The MTU that DHCP announces. Default: that of its network.
+    /// The MTU that DHCP announces. Default: the network's MTU.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1280, maximum = 9000)]
     pub mtu: Option<u16>,
-    /// Limit of the traffic to the guest. Default: none.
+    /// Rate limit for traffic to the guest. Default: unlimited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ingress_bits_per_second: Option<u64>,
-    /// Limit of the traffic from the guest. Default: none.
+    /// Rate limit for traffic from the guest. Default: unlimited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub egress_bits_per_second: Option<u64>,
-    /// An IPv6 address from a static range of its bridged network.
+    /// An IPv6 address from a static range of the bridged network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, format = "ipv6")]
     pub ipv6_address: Option<Ipv6Addr>,
-    /// The VLANs whose tagged frames pass, unfiltered. Only for a trusted project of a bridged network.
+    /// VLANs whose tagged frames pass unfiltered. Only for projects that the bridged network trusts.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub trunk_vlans: Vec<u16>,
-    /// Neither anti-spoofing nor security groups apply. Only for a trusted project of a bridged network.
+    /// Disables anti-spoofing and security groups. Only for projects that the bridged network trusts.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unfiltered: bool,
 }
 
-/// Changes to a NIC. What is omitted stays as it is.
+/// Changes to a NIC. Omitted fields are unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct NicUpdate {
-    /// Replaces its security groups; empty means `default`.
+    /// Replaces the security groups; an empty list means `default`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub security_groups: Option<Vec<String>>,
-    /// Replaces its allowed addresses.
+    /// Replaces the allowed addresses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub allowed_addresses: Option<Vec<AllowedAddress>>,
-    /// The MTU that DHCP announces; 0 restores that of its network.
+    /// The MTU that DHCP announces; 0 restores the network's MTU.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(maximum = 9000)]
     pub mtu: Option<u16>,
-    /// Limit of the traffic to the guest; 0 removes it.
+    /// Rate limit for traffic to the guest; 0 removes the limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ingress_bits_per_second: Option<u64>,
-    /// Limit of the traffic from the guest; 0 removes it.
+    /// Rate limit for traffic from the guest; 0 removes the limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub egress_bits_per_second: Option<u64>,
-    /// Replaces the VLANs of its trunk.
+    /// Replaces the trunk's VLANs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trunk_vlans: Option<Vec<u16>>,
-    /// Neither anti-spoofing nor security groups apply. Only for a trusted project of a bridged network.
+    /// Disables anti-spoofing and security groups. Only for projects that the bridged network trusts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unfiltered: Option<bool>,
 }
@@ -117,40 +118,41 @@ pub struct NicUpdate {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct Nic {
-    /// Its number. NIC 0 is the primary one, which has the default route.
+    /// Index of the NIC. NIC 0 is the primary NIC and has the default route.
     pub index: u8,
-    /// Name of its network; omitted for the shared network.
+    /// Name of the network; omitted for the shared network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<String>,
-    /// Its MAC address.
+    /// MAC address.
     pub mac: String,
-    /// Its IPv4 address; omitted if Hearth does not assign it.
+    /// IPv4 address; omitted if Hearth does not assign it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, format = "ipv4")]
     pub address: Option<Ipv4Addr>,
-    /// Its IPv6 address, in a dual-stack network.
+    /// IPv6 address, if the network is dual-stack.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, format = "ipv6")]
     pub ipv6_address: Option<Ipv6Addr>,
-    /// Its security groups.
+    /// Names of the security groups.
     #[serde(default)]
     pub security_groups: Vec<String>,
-    /// Further addresses that it may use.
+    /// Additional addresses that the NIC may use.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub allowed_addresses: Vec<AllowedAddress>,
-    /// Its own MTU; omitted if it has that of its network.
+    /// MTU override; omitted if the NIC uses the network's MTU.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mtu: Option<u16>,
-    /// Limit of the traffic to the guest.
+    /// Rate limit for traffic to the guest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ingress_bits_per_second: Option<u64>,
-    /// Limit of the traffic from the guest.
+    /// Rate limit for traffic from the guest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub egress_bits_per_second: Option<u64>,
-    /// The VLANs whose tagged frames pass, unfiltered. Only for a trusted project of a bridged network.
+    /// VLANs whose tagged frames pass unfiltered. Only for projects that the bridged network trusts.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub trunk_vlans: Vec<u16>,
-    /// Neither anti-spoofing nor security groups apply. Only for a trusted project of a bridged network.
+    /// Whether anti-spoofing and security groups are disabled. Only for projects that the bridged network
+    /// trusts.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unfiltered: bool,
 }
@@ -164,29 +166,20 @@ pub struct NicList {
 
 impl PlasmaClient {
     /// Lists the NICs of a VM.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn list_nics(&self, project: &Name, vm: &Name) -> Result<NicList, ClientError> {
         let path = format!("/v1/projects/{project}/vms/{vm}/nics");
         self.call("listing NICs", self.rest.request(Method::GET, &path))
             .await
     }
 
-    /// Gets one NIC of a VM.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Gets a NIC of a VM by index.
     pub async fn get_nic(&self, project: &Name, vm: &Name, index: u8) -> Result<Nic, ClientError> {
         let path = format!("/v1/projects/{project}/vms/{vm}/nics/{index}");
         self.call("reading a NIC", self.rest.request(Method::GET, &path))
             .await
     }
 
-    /// Adds a NIC to a VM, running or not.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Adds a NIC to a running or stopped VM.
     pub async fn add_nic(
         &self,
         project: &Name,
@@ -198,10 +191,7 @@ impl PlasmaClient {
             .await
     }
 
-    /// Changes a NIC of a VM, running or not.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Updates a NIC of a running or stopped VM.
     pub async fn update_nic(
         &self,
         project: &Name,
@@ -217,10 +207,7 @@ impl PlasmaClient {
         .await
     }
 
-    /// Removes a secondary NIC from a VM, running or not.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Removes a secondary NIC from a running or stopped VM.
     pub async fn remove_nic(&self, project: &Name, vm: &Name, index: u8) -> Result<VmDetails, ClientError> {
         let path = format!("/v1/projects/{project}/vms/{vm}/nics/{index}");
         self.change("removing a NIC", self.rest.request(Method::DELETE, &path))

@@ -22,7 +22,7 @@ pub enum OrphanKind {
 pub struct Orphan {
     /// Id of the VM or volume; adoption keeps it.
     pub id: String,
-    /// Whether it is a VM or a volume.
+    /// Whether the orphan is a VM or a volume.
     pub kind: OrphanKind,
     /// Former name of a VM. Nodes do not know the names of volumes.
     #[schema(value_type = Option<String>)]
@@ -30,9 +30,9 @@ pub struct Orphan {
     /// Former project of a VM.
     #[schema(value_type = Option<String>)]
     pub project: Option<Name>,
-    /// Whether that project still exists. Another project of the same name does not count.
+    /// Whether the former project still exists. Another project of the same name does not count.
     pub project_exists: bool,
-    /// The node that reported it.
+    /// The node that reported the orphan.
     #[schema(value_type = String)]
     pub node: Name,
     /// Address of a VM.
@@ -66,10 +66,11 @@ pub struct OrphanList {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct OrphanAdopt {
-    /// The project. Default for a VM: its former project, if that still exists.
+    /// The project to adopt the orphan into. Default for a VM: its former project, if that still exists.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub project: Option<String>,
-    /// The name. Default: a VM's former name; `volume-` and the end of its id for a volume.
+    /// The new name. Default for a VM: its former name. Default for a volume: `volume-` followed by the end
+    /// of its id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
 }
@@ -79,12 +80,12 @@ pub struct OrphanAdopt {
 pub struct Adoption {
     /// Id of the VM or volume.
     pub id: String,
-    /// Whether it is a VM or a volume.
+    /// Whether the adopted resource is a VM or a volume.
     pub kind: OrphanKind,
-    /// The project that it belongs to now.
+    /// The project that now owns the resource.
     #[schema(value_type = String)]
     pub project: Name,
-    /// Its name there.
+    /// Name of the resource in that project.
     #[schema(value_type = String)]
     pub name: Name,
     /// Descriptions of other changes that the adoption made.

@@ -10,9 +10,9 @@ use crate::rest::{ClientError, PlasmaClient};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct Overlay {
-    /// Guests' traffic between nodes goes through WireGuard or is dropped.
+    /// Whether guest traffic between nodes must use WireGuard. Traffic that cannot be encrypted is dropped.
     pub encrypted: bool,
-    /// The shared network is tunneled even if all nodes are in one subnet.
+    /// Whether the shared network is tunneled even if all nodes are in one subnet.
     pub always_tunnel: bool,
     /// Whether the shared network is tunneled now.
     pub shared_network_tunneled: bool,
@@ -26,28 +26,28 @@ pub struct Overlay {
 pub struct OverlayNode {
     /// Name of the node.
     pub node: String,
-    /// Its cluster address with the prefix length; absent on a single machine.
+    /// The node's cluster address with its prefix length; absent in a single-node installation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
     /// `multicast` (an older agent), `unicast`, `wireguard`, or `blocked` if encryption is on and the node does not encrypt.
     pub transport: String,
-    /// Its WireGuard public key.
+    /// The node's WireGuard public key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub public_key: Option<String>,
-    /// Why it cannot encrypt.
+    /// The reason why the node cannot encrypt.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cannot_encrypt: Option<String>,
-    /// Why its tunnels could not be set up.
+    /// The error from setting up the node's tunnels.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
 }
 
-/// A change of the overlay's settings. Absent fields stay as they are.
+/// Changes to the overlay's settings. Omitted fields are unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct OverlayUpdate {
-    /// Encrypt with WireGuard. Refused unless every node can.
+    /// Encrypt with WireGuard. Refused unless every node supports it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub encrypted: Option<bool>,
     /// Tunnel the shared network even if all nodes are in one subnet.
@@ -56,19 +56,13 @@ pub struct OverlayUpdate {
 }
 
 impl PlasmaClient {
-    /// The overlay's settings, and its state on each node.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Gets the overlay's settings and its state on each node.
     pub async fn get_overlay(&self) -> Result<Overlay, ClientError> {
         let request = self.rest.request(Method::GET, "/v1/overlay");
         self.call("reading the overlay", request).await
     }
 
-    /// Changes the overlay's settings.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Updates the overlay's settings.
     pub async fn update_overlay(&self, update: &OverlayUpdate) -> Result<Overlay, ClientError> {
         let request = self.rest.request(Method::PATCH, "/v1/overlay");
         self.change("updating the overlay", request.json(update)).await

@@ -13,20 +13,22 @@ use crate::{ClientError, PlasmaClient};
 #[non_exhaustive]
 #[serde(deny_unknown_fields)]
 pub struct ReplicationSettings {
-    /// The node that keeps the replica. Default: the present one, or the scheduler's choice.
+    /// The node that stores the replica. Default: the current replica node, or one that the scheduler
+    /// chooses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
-    /// Seconds between runs. Default: the present interval, or 900.
+    /// Seconds between runs. Default: the current interval, or 900.
     #[schema(minimum = 60, maximum = 604_800)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub interval_s: Option<u32>,
 }
 
-/// The replication of a VM.
+/// The replication status of a VM.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct Replication {
-    /// The node that keeps the replica. When the VM gets there, its former node takes over.
+    /// The node that stores the replica. If the VM moves to that node, its former node becomes the replica
+    /// node.
     pub node: String,
     /// Seconds between runs.
     pub interval_s: u32,
@@ -51,11 +53,11 @@ pub struct Replication {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct ReplicationRun {
-    /// The point in time that the replica shows (RFC 3339).
+    /// The point in time that the replica represents (RFC 3339).
     pub taken_at: String,
-    /// The disk data that was sent.
+    /// Amount of disk data sent.
     pub transferred_bytes: u64,
-    /// How long it took.
+    /// Duration of the run.
     pub duration_ms: u64,
 }
 
@@ -63,19 +65,16 @@ pub struct ReplicationRun {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct ReplicaFailover {
-    /// When it happened (RFC 3339).
+    /// Time of the failover (RFC 3339).
     pub at: String,
-    /// The node that was lost, which keeps the superseded disks.
+    /// The failed node, which still holds the superseded disks.
     pub from: String,
-    /// How old the replica was then.
+    /// Age of the replica at the time of the failover.
     pub replica_age_s: u64,
 }
 
 impl PlasmaClient {
-    /// Starts or changes the replication of a VM.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Enables replication for a VM, or changes its replication settings.
     pub async fn set_replication(
         &self,
         project: &Name,
@@ -90,40 +89,28 @@ impl PlasmaClient {
         .await
     }
 
-    /// The replication of a VM.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Gets the replication status of a VM.
     pub async fn get_replication(&self, project: &Name, vm: &Name) -> Result<Replication, ClientError> {
         let path = format!("/v1/projects/{project}/vms/{vm}/replication");
         self.call("reading a replication", self.rest.request(Method::GET, &path))
             .await
     }
 
-    /// Stops replicating a VM, and deletes its replica.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Stops replicating a VM and deletes its replica.
     pub async fn delete_replication(&self, project: &Name, vm: &Name) -> Result<VmDetails, ClientError> {
         let path = format!("/v1/projects/{project}/vms/{vm}/replication");
         self.change("deleting a replication", self.rest.request(Method::DELETE, &path))
             .await
     }
 
-    /// Replicates a VM now.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Requests an immediate replication run.
     pub async fn run_replication(&self, project: &Name, vm: &Name) -> Result<VmDetails, ClientError> {
         let path = format!("/v1/projects/{project}/vms/{vm}/replication/run");
         self.change("starting a replication", self.rest.request(Method::POST, &path))
             .await
     }
 
-    /// Gives a VM whose node is down to the node of its replica.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Moves a VM whose node is down to the node that holds its replica.
     pub async fn fail_over(&self, project: &Name, vm: &Name) -> Result<VmDetails, ClientError> {
         let path = format!("/v1/projects/{project}/vms/{vm}/replication/failover");
         self.change("failing over", self.rest.request(Method::POST, &path))

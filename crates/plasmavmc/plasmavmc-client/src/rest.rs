@@ -24,21 +24,22 @@ use crate::types::{
     VmUsage, VmUsageList,
 };
 
-/// Longest a call other than an upload may take.
+/// Timeout for every call except uploads.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// How often the endpoints are tried for a call that is safe to repeat.
+/// Maximum number of passes over the endpoint list for a call that is safe to retry.
 const ROUNDS: u32 = 4;
-/// Bytes read from a file at once.
+/// Buffer size for reading files.
 const CHUNK_BYTES: usize = 256 << 10;
-/// Longest error body that is looked at.
+/// Error bodies are truncated to this size before parsing.
 const MAX_ERROR_BYTES: usize = 64 << 10;
 
-/// The header that makes a request one that may be repeated: the server carries it out once, and answers the same.
+/// The idempotency key header. The server executes a request once per key and returns the same response to
+/// retries.
 pub const KEY_HEADER: &str = "idempotency-key";
 
-/// Where the bearer token of each request comes from; asked before every request, so it may renew.
+/// Source of bearer tokens. It is called before every request, so it can renew an expiring token.
 pub trait TokenProvider: Send + Sync {
-    /// The token to send now.
+    /// Returns the token for the next request.
     fn token(&self) -> BoxFuture<'_, Result<String, String>>;
 }
 
@@ -58,54 +59,48 @@ impl TokenProvider for StaticToken {
     }
 }
 
-/// Why a call did not succeed.
+/// Errors returned by [`PlasmaClient`].
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
-    /// The server answered with an error.
+    /// The server responded with an error.
     #[error("{}{}", .detail.message, .detail.hint.as_ref().map(|hint| format!("; {hint}")).unwrap_or_default())]
     Api {
-        /// The HTTP status.
         status: StatusCode,
-        /// What the server said.
         detail: crate::types::ErrorDetail,
     },
     /// The server could not be reached, or the connection broke.
     #[error("cannot reach PlasmaVMC at {url}")]
     Transport {
-        /// Address that was tried.
+        /// The URL that was tried.
         url: String,
-        /// What failed.
         #[source]
         source: Box<dyn std::error::Error + Send + Sync>,
     },
-    /// The answer is not what this version of the client understands.
+    /// This version of the client cannot parse the response.
     #[error("cannot parse PlasmaVMC's response to {what}")]
     Answer {
-        /// The call.
+        /// Description of the call, such as "reading a VM".
         what: &'static str,
-        /// What failed.
         #[source]
         source: Box<dyn std::error::Error + Send + Sync>,
     },
-    /// No token could be had.
+    /// The token provider failed.
     #[error("no valid sign-in: {0}")]
     Token(String),
     /// A local file could not be read.
     #[error("cannot read `{}`", .path.display())]
     File {
-        /// The file.
         path: PathBuf,
-        /// What failed.
         #[source]
         source: std::io::Error,
     },
-    /// The certificate or the address given to the client is unusable.
+    /// The CA certificate or the URL passed to the client is invalid.
     #[error("{0}")]
     Setup(String),
 }
 
 impl ClientError {
-    /// The kind, where the server gave one or it is plain.
+    /// Returns the error kind that the server sent or that the variant implies, if any.
     #[must_use]
     pub const fn kind(&self) -> Option<ErrorKind> {
         match self {
@@ -116,9 +111,11 @@ impl ClientError {
         }
     }
 
-    /// The `reason` code of the server's refusal, such as `etag_mismatch`. Earlier releases send none.
+    /// Returns the `reason` code of the server's error response, such as `etag_mismatch`. Older servers send
+    /// none.
     ///
-    /// This type cannot gain a field, so the code is looked up among the last 1024 refusals that the process received.
+    /// This type cannot gain a field without breaking callers, so the code is looked up by request id among
+    /// the last 1024 error responses that this process received.
     #[must_use]
     pub fn reason(&self) -> Option<String> {
         match self {
@@ -127,18 +124,18 @@ impl ClientError {
         }
     }
 
-    /// True when the thing asked for is not there.
+    /// Returns whether the requested resource does not exist.
     #[must_use]
     pub fn is_not_found(&self) -> bool {
         self.kind() == Some(ErrorKind::NotFound)
     }
 }
 
-/// A rustls configuration that trusts the certificates in `ca_pem` and nothing else, for a client that signs in
-/// with tokens.
+/// Builds a rustls configuration that trusts only the certificates in `ca_pem`. It has no client certificate,
+/// so it suits clients that authenticate with tokens.
 ///
 /// # Errors
-/// [`ClientError::Setup`] when there is no certificate in it.
+/// Returns [`ClientError::Setup`] if `ca_pem` contains no certificate or an invalid one.
 pub fn tls_from_ca(ca_pem: &[u8]) -> Result<Arc<rustls::ClientConfig>, ClientError> {
     let setup = |error: &dyn fmt::Display| {
         ClientError::Setup(format!("the cluster's CA certificate cannot be used: {error}"))
@@ -164,13 +161,11 @@ pub fn tls_from_ca(ca_pem: &[u8]) -> Result<Arc<rustls::ClientConfig>, ClientErr
 /// A file to import as an image.
 #[derive(Clone, Debug)]
 pub struct ImageUpload {
-    /// Name the image gets.
+    /// Name of the new image.
     pub name: Name,
-    /// Form of the file.
     pub format: ImageFormat,
-    /// The file.
     pub path: PathBuf,
-    /// SHA-256 the file should have; absent: it is computed first.
+    /// Expected SHA-256 of the file. If `None`, the client computes it before uploading.
     pub sha256: Option<String>,
 }
 
@@ -180,7 +175,7 @@ pub struct PlasmaClient {
     pub(crate) rest: RestClient,
     pub(crate) tls: Arc<rustls::ClientConfig>,
     pub(crate) token: Arc<dyn TokenProvider>,
-    /// The idempotency key of every mutation; without it, each gets a new one.
+    /// Fixed idempotency key for all mutations. If `None`, each mutation gets a new key.
     key: Option<Arc<str>>,
 }
 
@@ -193,11 +188,12 @@ impl fmt::Debug for PlasmaClient {
 }
 
 impl PlasmaClient {
-    /// A client of the server at `base_url`, such as `https://127.0.0.1:8444`. Given several URLs separated by commas, it
-    /// fails over between them. It trusts what `tls` trusts and authenticates with the tokens of `token`.
+    /// Creates a client for the server at `base_url`, such as `https://127.0.0.1:8444`. If `base_url` is a
+    /// comma-separated list, the client fails over between the URLs. It verifies the server with `tls` and
+    /// authenticates with tokens from `token`.
     ///
     /// # Errors
-    /// [`ClientError::Setup`] when a URL is not `https://...` or TLS cannot be set up.
+    /// Returns [`ClientError::Setup`] if a URL does not start with `https://` or TLS cannot be set up.
     pub fn new(
         base_url: &str,
         tls: Arc<rustls::ClientConfig>,
@@ -226,8 +222,9 @@ impl PlasmaClient {
         })
     }
 
-    /// A client whose changes all carry this idempotency key, so that one of them can be repeated by another process:
-    /// it is carried out once. Without it each call makes a key of its own, for its own attempts.
+    /// Returns a client that sends `key` as the idempotency key of every mutation, so that even another
+    /// process can retry a mutation without repeating its effect. By default, each call generates a key that
+    /// covers only its own retries.
     #[must_use]
     pub fn with_idempotency_key(&self, key: &str) -> Self {
         Self {
@@ -236,7 +233,7 @@ impl PlasmaClient {
         }
     }
 
-    /// The key of one change.
+    /// Returns the idempotency key for a mutation: the fixed key if one is set, otherwise a new UUID.
     pub(crate) fn change_key(&self) -> Arc<str> {
         self.key
             .clone()
@@ -253,7 +250,7 @@ impl PlasmaClient {
             .await
     }
 
-    /// Sends a deletion whose response has no body.
+    /// Sends a DELETE request with an idempotency key and ignores the response body.
     pub(crate) async fn remove(&self, path: &str) -> Result<(), ClientError> {
         let request = self.rest.request(Method::DELETE, path);
         self.send(request.header(KEY_HEADER, &*self.change_key()))
@@ -261,17 +258,14 @@ impl PlasmaClient {
             .map(drop)
     }
 
-    /// The URL of the endpoint that responded last, or else the first one.
+    /// Returns the URL of the endpoint that responded last, or the first endpoint if none has responded.
     #[must_use]
     pub fn base_url(&self) -> &str {
         self.rest.url()
     }
 
-    /// Creates a VM. The call is repeated by itself when the connection breaks; with an idempotency key it can be
-    /// repeated by the caller, too: the same key and request give the same VM.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Creates a VM. The client retries automatically if the connection breaks. With an `idempotency_key`,
+    /// the caller can also retry safely: the same key and request return the same VM.
     pub async fn create_vm(
         &self,
         project: &Name,
@@ -290,20 +284,14 @@ impl PlasmaClient {
         .await
     }
 
-    /// One page of a project's VMs.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Lists one page of a project's VMs.
     pub async fn list_vms(&self, project: &Name, page: &PageQuery) -> Result<VmList, ClientError> {
         let path = format!("/v1/projects/{project}/vms");
         self.call("listing VMs", self.rest.request(Method::GET, &path).query(page))
             .await
     }
 
-    /// All of a project's VMs, page by page, at most `limit`.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Lists up to `limit` of a project's VMs, following pagination.
     pub async fn all_vms(&self, project: &Name, limit: usize) -> Result<Vec<Vm>, ClientError> {
         let mut all = Vec::new();
         let mut page_token: Option<PageToken> = None;
@@ -326,10 +314,7 @@ impl PlasmaClient {
         }
     }
 
-    /// What a project's VMs have taken, those too that are gone.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Lists the resource usage of a project's VMs, including deleted VMs.
     pub async fn vm_usage(&self, project: &Name) -> Result<Vec<VmUsage>, ClientError> {
         let path = format!("/v1/projects/{project}/usage");
         let mut all = Vec::new();
@@ -348,139 +333,98 @@ impl PlasmaClient {
         }
     }
 
-    /// One VM.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Gets a VM by name.
     pub async fn get_vm(&self, project: &Name, vm: &Name) -> Result<Vm, ClientError> {
         let path = vm_path(project, vm, "");
         self.call("reading a VM", self.rest.request(Method::GET, &path))
             .await
     }
 
-    /// Asks for a VM's deletion; the answer is the VM as it is being deleted. It is done when [`Self::get_vm`]
-    /// finds it no more.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Requests deletion of a VM and returns the VM in its deleting state. Deletion is complete when
+    /// [`Self::get_vm`] reports that the VM is not found.
     pub async fn delete_vm(&self, project: &Name, vm: &Name) -> Result<Vm, ClientError> {
         let path = vm_path(project, vm, "");
         self.change("deleting a VM", self.rest.request(Method::DELETE, &path))
             .await
     }
 
-    /// Asks for a VM to run.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Requests that a VM be started.
     pub async fn start_vm(&self, project: &Name, vm: &Name) -> Result<Vm, ClientError> {
         let path = vm_path(project, vm, "/start");
         self.change("starting a VM", self.rest.request(Method::POST, &path))
             .await
     }
 
-    /// Asks for a VM to be off.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Requests that a VM be stopped.
     pub async fn stop_vm(&self, project: &Name, vm: &Name, how: &VmStop) -> Result<Vm, ClientError> {
         let path = vm_path(project, vm, "/stop");
         self.change("stopping a VM", self.rest.request(Method::POST, &path).json(how))
             .await
     }
 
-    /// Asks for a running VM to be reset, as its reset button would.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Requests a hard reset of a running VM.
     pub async fn reset_vm(&self, project: &Name, vm: &Name) -> Result<Vm, ClientError> {
         let path = vm_path(project, vm, "/reset");
         self.change("resetting a VM", self.rest.request(Method::POST, &path))
             .await
     }
 
-    /// Asks for a running VM to go on on another node.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Requests live migration of a running VM to another node.
     pub async fn migrate_vm(&self, project: &Name, vm: &Name, how: &VmMigrate) -> Result<Vm, ClientError> {
         let path = vm_path(project, vm, "/migrate");
         self.change("migrating a VM", self.rest.request(Method::POST, &path).json(how))
             .await
     }
 
-    /// Asks for a running VM to stand still.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Requests that a running VM be paused.
     pub async fn pause_vm(&self, project: &Name, vm: &Name) -> Result<Vm, ClientError> {
         let path = vm_path(project, vm, "/pause");
         self.change("pausing a VM", self.rest.request(Method::POST, &path))
             .await
     }
 
-    /// Asks for a paused VM to go on.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Requests that a paused VM be resumed.
     pub async fn resume_vm(&self, project: &Name, vm: &Name) -> Result<Vm, ClientError> {
         let path = vm_path(project, vm, "/resume");
         self.change("resuming a VM", self.rest.request(Method::POST, &path))
             .await
     }
 
-    /// Asks for a VM to be started from another image, with its own disk as a further one.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Requests that a VM boot from a rescue image, with its root disk attached as a secondary disk.
     pub async fn rescue_vm(&self, project: &Name, vm: &Name, how: &VmRescue) -> Result<Vm, ClientError> {
         let path = vm_path(project, vm, "/rescue");
         self.change("rescuing a VM", self.rest.request(Method::POST, &path).json(how))
             .await
     }
 
-    /// Asks for a rescued VM to be started from its own disk again.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Requests that a VM in rescue mode boot from its root disk again.
     pub async fn unrescue_vm(&self, project: &Name, vm: &Name) -> Result<Vm, ClientError> {
         let path = vm_path(project, vm, "/unrescue");
         self.change("ending a rescue", self.rest.request(Method::POST, &path))
             .await
     }
 
-    /// All public images.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Lists the public images.
     pub async fn list_images(&self) -> Result<ImageList, ClientError> {
         self.call("listing images", self.rest.request(Method::GET, "/v1/images"))
             .await
     }
 
-    /// One public image.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Gets a public image by name.
     pub async fn get_image(&self, name: &Name) -> Result<Image, ClientError> {
         let path = format!("/v1/images/{name}");
         self.call("reading an image", self.rest.request(Method::GET, &path))
             .await
     }
 
-    /// Removes a public image that no VM uses.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Deletes a public image. Fails if a VM uses it.
     pub async fn delete_image(&self, name: &Name) -> Result<(), ClientError> {
         let path = format!("/v1/images/{name}");
         self.remove(&path).await
     }
 
-    /// Imports a file as a public image. `progress` is told the bytes sent so far and the whole size.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Uploads a file as a public image. `progress` is called with the number of bytes sent and the total
+    /// size.
     pub async fn upload_image(
         &self,
         upload: &ImageUpload,
@@ -495,6 +439,7 @@ impl PlasmaClient {
         self.import_public_image(&import, progress).await
     }
 
+    /// Streams the file of `upload` to `path`, computing its SHA-256 first if the caller gave none.
     pub(crate) async fn put_image<T: DeserializeOwned + Serialize>(
         &self,
         path: &str,
@@ -530,15 +475,13 @@ impl PlasmaClient {
         self.change("importing an image", call).await
     }
 
-    /// All nodes.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Lists all nodes.
     pub async fn list_nodes(&self) -> Result<NodeList, ClientError> {
         self.call("listing nodes", self.rest.request(Method::GET, "/v1/nodes"))
             .await
     }
 
+    /// Sends a request and decodes its JSON response. `what` describes the call in error messages.
     pub(crate) async fn call<T: DeserializeOwned + Serialize>(
         &self,
         what: &'static str,
@@ -598,7 +541,8 @@ fn vm_path(project: &Name, vm: &Name, rest: &str) -> String {
     format!("/v1/projects/{project}/vms/{vm}{rest}")
 }
 
-/// An error answer as a [`ClientError`], also when something between us and the server made it.
+/// Converts an error response into a [`ClientError`]. If the body is not in Hearth's error format, for
+/// example because a proxy produced it, the error kind is derived from the status code.
 pub(crate) fn error_from(status: StatusCode, body: &[u8]) -> ClientError {
     let body = body.get(..MAX_ERROR_BYTES).unwrap_or(body);
     let detail = match refusal::parse(status, body) {
@@ -618,10 +562,10 @@ pub(crate) fn error_from(status: StatusCode, body: &[u8]) -> ClientError {
     ClientError::Api { status, detail }
 }
 
-/// Digest of a file's bytes, hexadecimal.
+/// Returns the hex-encoded digest of a file's contents.
 ///
 /// # Errors
-/// What the file system says.
+/// Fails if the file cannot be opened or read.
 pub async fn digest_of<D: Digest>(path: &std::path::Path) -> std::io::Result<String> {
     let mut file = tokio::fs::File::open(path).await?;
     let mut hash = D::new();

@@ -1,4 +1,4 @@
-//! The typed client's calls for projects' networks.
+//! Client calls for the private networks of projects.
 
 use hearth_types::Name;
 use reqwest::Method;
@@ -7,10 +7,7 @@ use crate::rest::{ClientError, PlasmaClient};
 use crate::types::{Network, NetworkCreate, NetworkList};
 
 impl PlasmaClient {
-    /// Creates a network.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Creates a private network.
     pub async fn create_network(
         &self,
         project: &Name,
@@ -24,30 +21,21 @@ impl PlasmaClient {
         .await
     }
 
-    /// All networks of a project, without their VMs.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Lists the networks of a project. The `vms` field of each is left empty.
     pub async fn list_networks(&self, project: &Name) -> Result<NetworkList, ClientError> {
         let path = format!("/v1/projects/{project}/networks");
         self.call("listing networks", self.rest.request(Method::GET, &path))
             .await
     }
 
-    /// One network with its VMs.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Gets a network, including the names of its VMs.
     pub async fn get_network(&self, project: &Name, network: &Name) -> Result<Network, ClientError> {
         let path = format!("/v1/projects/{project}/networks/{network}");
         self.call("reading a network", self.rest.request(Method::GET, &path))
             .await
     }
 
-    /// Deletes a network that no VM is in.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Deletes a network. Fails if it still has VMs.
     pub async fn delete_network(&self, project: &Name, network: &Name) -> Result<(), ClientError> {
         let path = format!("/v1/projects/{project}/networks/{network}");
         self.remove(&path).await

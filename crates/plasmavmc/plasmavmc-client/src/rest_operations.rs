@@ -1,4 +1,4 @@
-//! The typed client's calls for operations.
+//! Client calls for long-running operations.
 
 use hearth_types::{Name, PageToken};
 use reqwest::Method;
@@ -6,11 +6,10 @@ use reqwest::Method;
 use crate::rest::{ClientError, PlasmaClient};
 use crate::types::{Operation, OperationList, PageQuery};
 
-/// Operations asked for at once.
 const PAGE: u32 = 500;
 
 fn path(project: Option<&Name>, id: &str) -> String {
-    // An id is a part of the address: what cannot be one is not sent.
+    // The id becomes a URL path segment, so replace any character that could change the path.
     let id = id.replace(|c: char| !c.is_ascii_alphanumeric() && c != '-', "_");
     let project = project
         .map(|project| format!("/projects/{project}"))
@@ -19,19 +18,14 @@ fn path(project: Option<&Name>, id: &str) -> String {
 }
 
 impl PlasmaClient {
-    /// Cancels an operation of a project or, without one, of the cluster. It fails once its work has stopped.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Cancels an operation of `project`, or a cluster operation if `project` is `None`. The operation is
+    /// marked as failed once its work has stopped.
     pub async fn cancel_operation(&self, project: Option<&Name>, id: &str) -> Result<Operation, ClientError> {
         let request = self.rest.request(Method::POST, &(path(project, id) + "/cancel"));
         self.change("cancelling an operation", request).await
     }
 
-    /// One operation of the cluster.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Gets a cluster operation by id.
     pub async fn get_cluster_operation(&self, id: &str) -> Result<Operation, ClientError> {
         self.call(
             "reading an operation",
@@ -40,28 +34,19 @@ impl PlasmaClient {
         .await
     }
 
-    /// The recent operations of the cluster, oldest first and at most `limit`.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Lists up to `limit` recent cluster operations, oldest first.
     pub async fn cluster_operations(&self, limit: usize) -> Result<Vec<Operation>, ClientError> {
         self.operations_at("/v1/operations", limit).await
     }
 
-    /// One operation.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Gets an operation of a project by id.
     pub async fn get_operation(&self, project: &Name, id: &str) -> Result<Operation, ClientError> {
         let path = path(Some(project), id);
         self.call("reading an operation", self.rest.request(Method::GET, &path))
             .await
     }
 
-    /// One page of a project's operations, oldest first.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Lists one page of a project's operations, oldest first.
     pub async fn list_operations(
         &self,
         project: &Name,
@@ -75,10 +60,7 @@ impl PlasmaClient {
         .await
     }
 
-    /// All operations of a project that are remembered, at most `limit`.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Lists up to `limit` of the operations that the server retains for a project.
     pub async fn all_operations(&self, project: &Name, limit: usize) -> Result<Vec<Operation>, ClientError> {
         self.operations_at(&format!("/v1/projects/{project}/operations"), limit)
             .await

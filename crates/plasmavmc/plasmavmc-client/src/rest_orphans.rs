@@ -1,4 +1,4 @@
-//! The typed client's calls for orphans.
+//! Client calls for orphans: VMs and volumes that exist on a node but belong to no project.
 
 use hearth_service::rest::segment;
 use reqwest::Method;
@@ -8,18 +8,12 @@ use crate::types::{Adoption, OrphanAdopt, OrphanList};
 
 impl PlasmaClient {
     /// Lists the VMs and volumes that belong to no project.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn list_orphans(&self) -> Result<OrphanList, ClientError> {
         self.call("listing orphans", self.rest.request(Method::GET, "/v1/orphans"))
             .await
     }
 
     /// Adopts an orphan into a project.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn adopt_orphan(&self, id: &str, request: &OrphanAdopt) -> Result<Adoption, ClientError> {
         let path = format!("/v1/orphans/{}/adopt", segment(id));
         self.change(
@@ -29,10 +23,7 @@ impl PlasmaClient {
         .await
     }
 
-    /// Deletes an orphan with its data. Its node does so in the background.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Deletes an orphan and its data. The node performs the deletion in the background.
     pub async fn delete_orphan(&self, id: &str) -> Result<(), ClientError> {
         self.remove(&format!("/v1/orphans/{}", segment(id))).await
     }

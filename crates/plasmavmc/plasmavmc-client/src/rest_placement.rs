@@ -1,4 +1,4 @@
-//! The typed client's calls for nodes, quotas, groups and explanations.
+//! Client calls for nodes, quotas, placement groups and placement explanations.
 
 use hearth_types::Name;
 use reqwest::Method;
@@ -9,30 +9,21 @@ use crate::types::{
 };
 
 impl PlasmaClient {
-    /// One node.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Gets a node by name.
     pub async fn get_node(&self, node: &Name) -> Result<Node, ClientError> {
         let path = format!("/v1/nodes/{node}");
         self.call("reading a node", self.rest.request(Method::GET, &path))
             .await
     }
 
-    /// The VMs of a node.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Lists the VMs on a node.
     pub async fn node_vms(&self, node: &Name) -> Result<NodeVmList, ClientError> {
         let path = format!("/v1/nodes/{node}/vms");
         self.call("listing a node's VMs", self.rest.request(Method::GET, &path))
             .await
     }
 
-    /// Cordons a node, drains it, lifts that, or sets labels.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Cordons, drains or uncordons a node, or sets its labels.
     pub async fn update_node(&self, node: &Name, change: &NodeUpdate) -> Result<Node, ClientError> {
         let path = format!("/v1/nodes/{node}");
         self.change(
@@ -42,28 +33,19 @@ impl PlasmaClient {
         .await
     }
 
-    /// Forgets a node that is down and has no VMs or volumes.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Deletes the record of a node. The node must be down and have no VMs or volumes.
     pub async fn delete_node(&self, node: &Name) -> Result<(), ClientError> {
         self.remove(&format!("/v1/nodes/{node}")).await
     }
 
-    /// What a project may take and what it takes.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Gets a project's quota limits and current usage.
     pub async fn get_quota(&self, project: &Name) -> Result<Quota, ClientError> {
         let path = format!("/v1/projects/{project}/quota");
         self.call("reading a quota", self.rest.request(Method::GET, &path))
             .await
     }
 
-    /// Sets what a project may take.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Sets a project's quota limits.
     pub async fn set_quota(&self, project: &Name, limits: &QuotaLimits) -> Result<Quota, ClientError> {
         let path = format!("/v1/projects/{project}/quota");
         self.change(
@@ -73,10 +55,7 @@ impl PlasmaClient {
         .await
     }
 
-    /// Creates a group.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Creates a placement group.
     pub async fn create_group(&self, project: &Name, group: &GroupCreate) -> Result<Group, ClientError> {
         let path = format!("/v1/projects/{project}/groups");
         self.change(
@@ -86,39 +65,27 @@ impl PlasmaClient {
         .await
     }
 
-    /// All groups of a project, without their members.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Lists the placement groups of a project, without their members.
     pub async fn list_groups(&self, project: &Name) -> Result<GroupList, ClientError> {
         let path = format!("/v1/projects/{project}/groups");
         self.call("listing groups", self.rest.request(Method::GET, &path))
             .await
     }
 
-    /// One group with its members.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Gets a placement group, including its members.
     pub async fn get_group(&self, project: &Name, group: &Name) -> Result<Group, ClientError> {
         let path = format!("/v1/projects/{project}/groups/{group}");
         self.call("reading a group", self.rest.request(Method::GET, &path))
             .await
     }
 
-    /// Deletes a group without members.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Deletes a placement group. Fails if it still has members.
     pub async fn delete_group(&self, project: &Name, group: &Name) -> Result<(), ClientError> {
         let path = format!("/v1/projects/{project}/groups/{group}");
         self.remove(&path).await
     }
 
-    /// Where a VM could be created now; nothing is created.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Explains where the scheduler would place a new VM, without creating it.
     pub async fn explain_creation(
         &self,
         project: &Name,
@@ -132,10 +99,7 @@ impl PlasmaClient {
         .await
     }
 
-    /// What speaks for and against each node if a VM were placed now.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Explains how the scheduler would rate each node if it placed an existing VM now.
     pub async fn explain_vm(&self, project: &Name, vm: &Name) -> Result<Explanation, ClientError> {
         let path = format!("/v1/projects/{project}/vms/{vm}/explain");
         self.call("explaining a placement", self.rest.request(Method::GET, &path))

@@ -1,4 +1,4 @@
-//! The typed client's calls for security groups.
+//! Client calls for security groups.
 
 use hearth_types::Name;
 use reqwest::Method;
@@ -10,9 +10,6 @@ use crate::types::{
 
 impl PlasmaClient {
     /// Creates a security group.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn create_security_group(
         &self,
         project: &Name,
@@ -26,20 +23,14 @@ impl PlasmaClient {
         .await
     }
 
-    /// All security groups of a project, without their VMs.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Lists the security groups of a project. The `vms` field of each is left empty.
     pub async fn list_security_groups(&self, project: &Name) -> Result<SecurityGroupList, ClientError> {
         let path = format!("/v1/projects/{project}/security-groups");
         self.call("listing security groups", self.rest.request(Method::GET, &path))
             .await
     }
 
-    /// One security group with its VMs.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Gets a security group, including the names of its VMs.
     pub async fn get_security_group(
         &self,
         project: &Name,
@@ -50,10 +41,7 @@ impl PlasmaClient {
             .await
     }
 
-    /// Adds rules to a security group and takes others from it.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Adds and removes rules of a security group.
     pub async fn change_security_rules(
         &self,
         project: &Name,
@@ -68,19 +56,13 @@ impl PlasmaClient {
         .await
     }
 
-    /// Deletes a security group that no VM is in.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Deletes a security group. Fails if a VM still uses it.
     pub async fn delete_security_group(&self, project: &Name, group: &Name) -> Result<(), ClientError> {
         let path = format!("/v1/projects/{project}/security-groups/{group}");
         self.remove(&path).await
     }
 
-    /// Puts a VM into other security groups.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Replaces the security groups of a VM.
     pub async fn set_vm_security_groups(
         &self,
         project: &Name,

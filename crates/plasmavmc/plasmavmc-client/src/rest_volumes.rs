@@ -1,4 +1,4 @@
-//! The typed client's calls for volumes.
+//! Client calls for volumes.
 
 use hearth_types::Name;
 use reqwest::Method;
@@ -12,9 +12,6 @@ fn volume_path(project: &Name, volume: &Name, action: &str) -> String {
 
 impl PlasmaClient {
     /// Creates a volume.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn create_volume(&self, project: &Name, volume: &VolumeCreate) -> Result<Volume, ClientError> {
         let path = format!("/v1/projects/{project}/volumes");
         self.change(
@@ -24,10 +21,7 @@ impl PlasmaClient {
         .await
     }
 
-    /// One page of a project's volumes.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Lists one page of a project's volumes.
     pub async fn list_volumes(&self, project: &Name, page: &PageQuery) -> Result<VolumeList, ClientError> {
         let path = format!("/v1/projects/{project}/volumes");
         self.call(
@@ -37,19 +31,13 @@ impl PlasmaClient {
         .await
     }
 
-    /// All volumes of a project, at most `limit`.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Lists up to `limit` of a project's volumes, following pagination.
     pub async fn all_volumes(&self, project: &Name, limit: usize) -> Result<Vec<Volume>, ClientError> {
         let all = self.all_volume_details(project, limit).await?;
         Ok(all.into_iter().map(|details| details.volume).collect())
     }
 
-    /// One volume.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Gets a volume by name.
     pub async fn get_volume(&self, project: &Name, volume: &Name) -> Result<Volume, ClientError> {
         let path = volume_path(project, volume, "");
         self.call("reading a volume", self.rest.request(Method::GET, &path))
@@ -57,9 +45,6 @@ impl PlasmaClient {
     }
 
     /// Attaches a volume to a VM.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn attach_volume(
         &self,
         project: &Name,
@@ -76,19 +61,13 @@ impl PlasmaClient {
     }
 
     /// Detaches a volume from its VM.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn detach_volume(&self, project: &Name, volume: &Name) -> Result<Volume, ClientError> {
         let path = volume_path(project, volume, "/detach");
         self.change("detaching a volume", self.rest.request(Method::POST, &path))
             .await
     }
 
-    /// Makes a volume larger.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Grows a volume to `size_bytes`.
     pub async fn resize_volume(
         &self,
         project: &Name,
@@ -104,10 +83,7 @@ impl PlasmaClient {
         .await
     }
 
-    /// Deletes a volume that is attached to no VM.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Deletes a volume. Fails if it is attached to a VM.
     pub async fn delete_volume(&self, project: &Name, volume: &Name) -> Result<Volume, ClientError> {
         let path = volume_path(project, volume, "");
         self.change("deleting a volume", self.rest.request(Method::DELETE, &path))

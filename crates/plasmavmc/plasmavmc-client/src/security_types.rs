@@ -1,4 +1,4 @@
-//! What the REST API speaks of security groups.
+//! REST types for security groups.
 
 use hearth_types::Name;
 use serde::{Deserialize, Serialize};
@@ -35,7 +35,7 @@ pub struct SecurityGroupCreate {
     pub closed_egress: bool,
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "the form that serde asks for")]
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde requires this signature")]
 const fn is_false(value: &bool) -> bool {
     !*value
 }
@@ -60,7 +60,7 @@ pub struct SecurityGroup {
     pub name: Name,
     /// Allow rules.
     pub rules: Vec<SecurityRule>,
-    /// Names of its VMs; omitted in lists.
+    /// Names of the VMs in the group; omitted in lists.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub vms: Vec<String>,
     /// Creation time (RFC 3339). Absent for the `default` group until it is first changed.

@@ -1,6 +1,8 @@
-//! The settings of a VM that [`VmCreate`] and [`Vm`] cannot hold, because those structs may not gain fields.
+//! Extended VM settings and the client calls that use them.
 //!
-//! They are the JSON object `settings` of both. [`VmConfig`] and [`VmDetails`] are the structs with that object.
+//! [`VmCreate`] and [`Vm`] cannot gain fields without breaking callers. Further settings are therefore sent
+//! in a JSON object named `settings`; [`VmConfig`] and [`VmDetails`] wrap the two structs and add that
+//! object.
 
 use std::ops::{Deref, DerefMut};
 
@@ -16,9 +18,9 @@ use crate::nics::{Nic, NicCreate};
 use crate::types::{Explanation, PageQuery, Vm, VmCreate};
 use crate::{ClientError, PlasmaClient};
 
-/// Further settings of a VM. A setting that has its default is omitted.
-// Every field needs `default` and `skip_serializing_if`. A change to it is pending until the next restart, unless the field
-// is listed in `LIVE_SETTINGS`. The server validates it in `app/settings.rs`.
+/// Additional settings of a VM. Settings at their default value are omitted.
+// Every field needs `default` and `skip_serializing_if`. A changed setting stays pending until the next
+// restart, unless it is listed in `LIVE_SETTINGS`. The server validates the settings in `app/settings.rs`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
@@ -29,7 +31,7 @@ pub struct VmSettings {
     /// The guest's operating system. For a new VM, `windows` changes the defaults to UEFI, Secure Boot, a TPM, SATA and e1000.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub os: Option<GuestOs>,
-    /// Default: what the image needs, else `bios`.
+    /// Boot firmware. Default: the firmware that the image requires, otherwise `bios`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub firmware: Option<Firmware>,
     /// UEFI Secure Boot; implies the firmware `uefi`.
@@ -44,7 +46,8 @@ pub struct VmSettings {
     /// Model of the network card. Default: `virtio`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nic_model: Option<NicModel>,
-    /// Buses of the volumes, in the order in which they were attached; the last applies to all further ones. Default: `virtio`.
+    /// Buses of the volumes, in attachment order. The last entry applies to all remaining volumes. Default:
+    /// `virtio`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(max_items = 12)]
     pub volume_buses: Vec<DiskBus>,
@@ -63,22 +66,25 @@ pub struct VmSettings {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(maximum = 2)]
     pub cdrom_drives: Option<u8>,
-    /// Most vCPUs that the running guest can get by hot-plug. Default: four times those it starts with, at most 64.
+    /// Maximum number of vCPUs that the running guest can reach by hot-plug. Default: four times the number
+    /// at start, at most 64.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schema(minimum = 1, maximum = 64)]
     pub max_vcpus: Option<u32>,
-    /// Most memory in bytes that the running guest can get by hot-plug. Default: four times what it starts with, at most
-    /// 256 GiB; a guest that starts with less than 1 GiB gets none.
+    /// Maximum memory in bytes that the running guest can reach by hot-plug. Default: four times the memory
+    /// at start, at most 256 GiB. By default, a guest that starts with less than 1 GiB has no memory
+    /// hot-plug.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schema(maximum = 549_755_813_888_u64)]
     pub max_memory_bytes: Option<u64>,
-    /// The CPU model: `host`, an x86-64 level such as `x86-64-v3`, or one of QEMU's models. `baseline` is replaced by the best
-    /// level that all nodes have. Default: the server's `default_cpu_model`, else `host`.
+    /// The CPU model: `host`, an x86-64 level such as `x86-64-v3`, or one of QEMU's models. `baseline`
+    /// resolves to the highest level that all nodes support. Default: the server's `default_cpu_model`,
+    /// otherwise `host`.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schema(pattern = "^[A-Za-z0-9._-]{1,64}$")]
     pub cpu_model: Option<String>,
-    /// QEMU's machine type, such as `pc-q35-7.2`. `latest` is replaced by the newest that all nodes have. Default: the one
-    /// that the VM last ran with.
+    /// QEMU's machine type, such as `pc-q35-7.2`. `latest` resolves to the newest type that all nodes
+    /// support. Default: the type that the VM last ran with.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schema(pattern = "^[A-Za-z0-9._-]{1,64}$")]
     pub machine_type: Option<String>,
@@ -86,7 +92,7 @@ pub struct VmSettings {
     #[serde(default, skip_serializing_if = "is_default")]
     #[schema(maximum = 9999)]
     pub start_order: Option<u32>,
-    /// Seconds between this VM's start and that of the next in the start order. Default: 0.
+    /// Seconds to wait after starting this VM before starting the next VM in the start order. Default: 0.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schema(maximum = 3600)]
     pub start_delay_s: Option<u32>,
@@ -104,19 +110,19 @@ pub const LIVE_SETTINGS: &[&str] = &[
     "shutdown_timeout_s",
 ];
 
-/// For `skip_serializing_if`.
+/// Predicate for serde's `skip_serializing_if`.
 pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
 impl VmSettings {
-    /// Whether every setting has its default.
+    /// Returns whether every setting has its default value.
     #[must_use]
     pub fn is_default(&self) -> bool {
         is_default(self)
     }
 
-    /// The settings that differ from their defaults, by name.
+    /// Returns the settings that differ from their defaults, keyed by name.
     #[must_use]
     pub fn to_map(&self) -> Map<String, Value> {
         match serde_json::to_value(self) {
@@ -125,7 +131,7 @@ impl VmSettings {
         }
     }
 
-    /// The form of the agent protocol: JSON, or empty for the defaults.
+    /// Encodes the settings for the agent protocol: JSON, or an empty string if all are at their defaults.
     #[must_use]
     pub fn to_wire(&self) -> String {
         if self.is_default() {
@@ -134,10 +140,10 @@ impl VmSettings {
         Value::Object(self.to_map()).to_string()
     }
 
-    /// The inverse of [`Self::to_wire`].
+    /// Decodes the output of [`Self::to_wire`].
     ///
     /// # Errors
-    /// A setting that this build does not know.
+    /// Fails if the JSON is invalid or contains a setting that this build does not know.
     pub fn from_wire(text: &str) -> Result<Self, serde_json::Error> {
         if text.is_empty() {
             return Ok(Self::default());
@@ -147,10 +153,10 @@ impl VmSettings {
 }
 
 impl VmSpec {
-    /// The VM's settings.
+    /// Decodes the VM's settings.
     ///
     /// # Errors
-    /// A setting that this build does not know.
+    /// Fails if the JSON is invalid or contains a setting that this build does not know.
     pub fn settings(&self) -> Result<VmSettings, serde_json::Error> {
         VmSettings::from_wire(&self.settings_json)
     }
@@ -164,28 +170,28 @@ pub struct VmConfig {
     /// The basic parameters.
     #[serde(flatten)]
     pub vm: VmCreate,
-    /// Further settings.
+    /// Additional settings.
     #[serde(skip_serializing_if = "is_default")]
     pub settings: VmSettings,
-    /// Names of the ISO images in its CD-ROM drives, in order.
+    /// Names of the ISO images to insert into the CD-ROM drives, in drive order.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub cdroms: Vec<String>,
-    /// The storage pool of its local disks.
+    /// The storage pool for the VM's local disks.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pool: Option<String>,
-    /// Volumes to create with it. `None`: those of its image.
+    /// Volumes to create with the VM. If `None`, the image's data disks are used.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub data_disks: Option<Vec<DataDisk>>,
-    /// Further NICs. An entry with index 0 configures the primary NIC.
+    /// Additional NICs. An entry with index 0 configures the primary NIC.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub nics: Vec<NicCreate>,
-    /// Notes on it.
+    /// Free-form notes about the VM.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub description: String,
-    /// The request omits `vcpus`, so that the image or the operating system decides.
+    /// Omits `vcpus` from the request, so that the default of the image or operating system applies.
     #[serde(skip)]
     pub default_vcpus: bool,
-    /// The same for `memory_bytes`.
+    /// Omits `memory_bytes` from the request, so that the default of the image or operating system applies.
     #[serde(skip)]
     pub default_memory: bool,
 }
@@ -207,7 +213,7 @@ impl From<VmCreate> for VmConfig {
 }
 
 impl VmConfig {
-    /// The body of the request.
+    /// Returns the JSON request body, without the fields that are left to server-side defaults.
     fn body(&self) -> Value {
         let mut body = serde_json::json!(self);
         for (field, omitted) in [
@@ -222,7 +228,7 @@ impl VmConfig {
     }
 }
 
-// Serde's `flatten` would let unknown fields pass.
+// Deserialization is written by hand because serde's `flatten` would accept unknown fields.
 impl TryFrom<Map<String, Value>> for VmConfig {
     type Error = serde_json::Error;
 
@@ -268,7 +274,7 @@ pub struct VmDetails {
     /// The basic fields.
     #[serde(flatten)]
     pub vm: Vm,
-    /// Further settings.
+    /// Additional settings.
     #[serde(default, skip_serializing_if = "is_default")]
     pub settings: VmSettings,
     /// Changes that the running guest does not have yet. They take effect when the VM is rebooted or started.
@@ -277,37 +283,37 @@ pub struct VmDetails {
     /// The CD-ROM drives that hold an image.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub cdroms: Vec<Cdrom>,
-    /// Its NICs, ordered by index. NIC 0 is the one that `network`, `address` and `security_groups` describe.
+    /// The NICs, ordered by index. `network`, `address` and `security_groups` describe NIC 0.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nics: Vec<Nic>,
-    /// The named storage pool of its root disk.
+    /// The named storage pool of the root disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pool: Option<String>,
-    /// The replication of its local disks.
+    /// Replication status of the local disks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replication: Option<crate::replication::Replication>,
-    /// Its machine type, and the QEMU that it runs in.
+    /// The VM's machine type and the QEMU version that runs it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub platform: crate::host::VmPlatform,
-    /// Ways in which its configuration can lose data.
+    /// Warnings about configuration that can lose data.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
-    /// Notes on it: at most 8 KiB of text.
+    /// Free-form notes about the VM, at most 8 KiB.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub description: String,
-    /// The floating IPs that are attached to it. Only reads and lists report them.
+    /// The attached floating IPs. Only get and list responses include them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub floating_ips: Vec<VmFloatingIp>,
-    /// With `boot_volume`: whether that is the VM's own root disk, which is deleted with it.
+    /// If `boot_volume` is set: whether that volume is the VM's root disk and is deleted with the VM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owns_boot_volume: Option<bool>,
-    /// The storage class of its root disk, unless that is local.
+    /// The storage class of the root disk; omitted for a local disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume_class: Option<String>,
-    /// Labels that its node must have.
+    /// Labels that a node must have to run the VM.
     #[serde(default, skip_serializing_if = "is_default")]
     pub node_selector: std::collections::BTreeMap<String, String>,
-    /// Of a stopped VM: whether its guest crashed and the restart policy left it stopped.
+    /// For a stopped VM: whether the guest crashed and the restart policy left it stopped.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub crashed: Option<bool>,
 }
@@ -316,17 +322,16 @@ pub struct VmDetails {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct VmFloatingIp {
-    /// Its name.
+    /// Name of the floating IP.
     pub name: String,
     /// The external address.
     #[schema(value_type = String)]
     pub address: std::net::IpAddr,
-    /// Index of the NIC that it leads to.
+    /// Index of the NIC that the address is attached to.
     pub nic: u8,
 }
 
 impl VmFloatingIp {
-    /// The floating IP `name` on a NIC.
     #[must_use]
     pub const fn new(name: String, address: std::net::IpAddr, nic: u8) -> Self {
         Self { name, address, nic }
@@ -369,14 +374,13 @@ impl Deref for VmDetails {
 pub struct PendingChange {
     /// The field of the VM, such as `memory_bytes` or `settings.max_vcpus`.
     pub field: String,
-    /// The value that the guest runs with; `null` for a default.
+    /// The value that the guest is running with; `null` means the default.
     pub current: Value,
-    /// The value that it will have; `null` for a default.
+    /// The value after the next restart; `null` means the default.
     pub desired: Value,
 }
 
 impl PendingChange {
-    /// A change of `field`.
     #[must_use]
     pub const fn new(field: String, current: Value, desired: Value) -> Self {
         Self {
@@ -395,10 +399,7 @@ struct Page {
 }
 
 impl PlasmaClient {
-    /// [`Self::create_vm`] with settings.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Creates a VM like [`Self::create_vm`], but accepts the extended configuration.
     pub async fn create_vm_from(&self, project: &Name, config: &VmConfig) -> Result<VmDetails, ClientError> {
         let path = format!("/v1/projects/{project}/vms");
         self.change(
@@ -408,10 +409,7 @@ impl PlasmaClient {
         .await
     }
 
-    /// [`Self::explain_creation`] with settings.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Explains a placement like [`Self::explain_creation`], but accepts the extended configuration.
     pub async fn explain_config(
         &self,
         project: &Name,
@@ -422,20 +420,14 @@ impl PlasmaClient {
         self.call("explaining a placement", request).await
     }
 
-    /// [`Self::get_vm`] with settings and pending changes.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Gets a VM like [`Self::get_vm`], including its settings and pending changes.
     pub async fn get_vm_details(&self, project: &Name, vm: &Name) -> Result<VmDetails, ClientError> {
         let path = format!("/v1/projects/{project}/vms/{vm}");
         self.call("reading a VM", self.rest.request(Method::GET, &path))
             .await
     }
 
-    /// [`Self::all_vms`] with settings and pending changes.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Lists VMs like [`Self::all_vms`], including their settings and pending changes.
     pub async fn all_vm_details(&self, project: &Name, limit: usize) -> Result<Vec<VmDetails>, ClientError> {
         let path = format!("/v1/projects/{project}/vms");
         let mut all = Vec::new();

@@ -1,4 +1,4 @@
-//! Snapshots and clones of VMs: REST types and the client's calls.
+//! REST types and client calls for VM snapshots and clones.
 
 use std::fmt;
 
@@ -15,14 +15,14 @@ use crate::{ClientError, PlasmaClient};
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum VmSnapshotState {
-    /// The node has not taken it yet.
+    /// The node has not taken the snapshot yet.
     #[default]
     Creating,
-    /// It can be rolled back to and cloned.
+    /// The snapshot can be used for rollbacks and clones.
     Ready,
-    /// Its data is gone, because the VM's disks were recreated. It can only be deleted.
+    /// The data was lost because the VM's disks were recreated. The snapshot can only be deleted.
     Lost,
-    /// Its space is being reclaimed.
+    /// The snapshot's space is being reclaimed.
     Deleting,
 }
 
@@ -47,21 +47,23 @@ pub struct VmSnapshot {
     pub name: String,
     /// Name of the VM.
     pub vm: String,
-    /// A note by its creator.
+    /// The description given at creation.
     #[serde(default)]
     pub description: String,
-    /// The state.
+    /// Current state.
     pub state: VmSnapshotState,
-    /// Why it is lost, or what blocks its deletion.
+    /// Why the snapshot is lost, or what blocks its deletion.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state_reason: Option<String>,
-    /// The guest was off or its file systems were frozen. Otherwise the disks are as after a power failure.
+    /// Whether the guest was stopped or its file systems were frozen. Otherwise the snapshot is only
+    /// crash-consistent.
     pub consistent: bool,
-    /// Names of the volumes that it includes besides the boot disk.
+    /// Names of the volumes included in addition to the boot disk.
     pub volumes: Vec<String>,
-    /// The virtual size of its disks, which counts against the project's `volume_bytes` quota.
+    /// Total virtual size of the disks, which counts against the project's `volume_bytes` quota.
     pub size_bytes: u64,
-    /// Virtual CPUs that a rollback restores; absent if its settings were lost in a restore of the cluster.
+    /// Virtual CPUs that a rollback restores; absent if the snapshot's settings were lost in a cluster
+    /// restore.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vcpus: Option<u32>,
     /// Memory in bytes that a rollback restores.
@@ -69,7 +71,7 @@ pub struct VmSnapshot {
     pub memory_bytes: Option<u64>,
     /// Creation time (RFC 3339).
     pub created_at: String,
-    /// Identifier of the operation that is creating or deleting it.
+    /// Identifier of the operation that is creating or deleting the snapshot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub operation: Option<String>,
 }
@@ -78,29 +80,29 @@ pub struct VmSnapshot {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct VmSnapshotList {
-    /// Oldest first.
+    /// The snapshots, oldest first.
     pub items: Vec<VmSnapshot>,
     /// The token of the next page, if there is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next_page_token: Option<String>,
 }
 
-/// A request for a snapshot.
+/// Parameters for creating a snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct VmSnapshotCreate {
-    /// Its name: lowercase letters, digits and hyphens.
+    /// Name of the snapshot: lowercase letters, digits and hyphens.
     #[schema(pattern = "^[a-z]([a-z0-9-]*[a-z0-9])?$", min_length = 1, max_length = 63)]
     pub name: String,
-    /// A note, such as the reason for it.
+    /// A free-form description, such as the reason for the snapshot.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schema(max_length = 1024)]
     pub description: String,
 }
 
 impl VmSnapshotCreate {
-    /// A request without a description.
+    /// Creates a request without a description.
     #[must_use]
     pub fn new(name: impl Into<String>) -> Self {
         Self {
@@ -110,7 +112,7 @@ impl VmSnapshotCreate {
     }
 }
 
-/// A request for a linked clone.
+/// Parameters for creating a linked clone.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
@@ -118,20 +120,20 @@ pub struct VmClone {
     /// Name of the new VM.
     #[schema(pattern = "^[a-z]([a-z0-9-]*[a-z0-9])?$", min_length = 1, max_length = 63)]
     pub name: String,
-    /// The snapshot to clone. Default: the VM's present state.
+    /// The snapshot to clone. Default: the VM's current state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub snapshot: Option<String>,
     /// Start the clone. Default: true.
-    #[serde(default = "yes")]
+    #[serde(default = "default_true")]
     pub start: bool,
 }
 
-const fn yes() -> bool {
+const fn default_true() -> bool {
     true
 }
 
 impl VmClone {
-    /// A request for a running clone of the present state.
+    /// Creates a request that clones the VM's current state and starts the clone.
     #[must_use]
     pub fn new(name: impl Into<String>) -> Self {
         Self {
@@ -148,9 +150,6 @@ fn snapshots_path(project: &Name, vm: &Name) -> String {
 
 impl PlasmaClient {
     /// Takes a snapshot of a VM.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn create_vm_snapshot(
         &self,
         project: &Name,
@@ -161,20 +160,14 @@ impl PlasmaClient {
         self.change("creating a snapshot", request.json(snapshot)).await
     }
 
-    /// All snapshots of a VM, oldest first.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Lists the snapshots of a VM, oldest first.
     pub async fn list_vm_snapshots(&self, project: &Name, vm: &Name) -> Result<Vec<VmSnapshot>, ClientError> {
         let request = self.rest.request(Method::GET, &snapshots_path(project, vm));
         let list: VmSnapshotList = self.call("listing snapshots", request).await?;
         Ok(list.items)
     }
 
-    /// One snapshot.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Gets a snapshot by name.
     pub async fn get_vm_snapshot(
         &self,
         project: &Name,
@@ -187,9 +180,6 @@ impl PlasmaClient {
     }
 
     /// Deletes a snapshot.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn delete_vm_snapshot(
         &self,
         project: &Name,
@@ -201,10 +191,7 @@ impl PlasmaClient {
             .await
     }
 
-    /// Returns a VM to a snapshot, discarding its present state.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Rolls a VM back to a snapshot, discarding its current state.
     pub async fn roll_back_vm(
         &self,
         project: &Name,
@@ -217,9 +204,6 @@ impl PlasmaClient {
     }
 
     /// Creates a linked clone of a VM and returns the new VM.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn clone_vm(
         &self,
         project: &Name,

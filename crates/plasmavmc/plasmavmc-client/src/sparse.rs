@@ -1,10 +1,10 @@
-//! The sparse encoding of a volume's contents: only what is not zero, and a checksum.
+//! Sparse stream encoding of a volume's contents: the non-zero extents, followed by a checksum.
 //!
 //! ```text
 //! "HSPARSE1"  size:u64   ( offset:u64 length:u32 data )*   size:u64 0:u32   SHA-256 of all that precedes
 //! ```
 //!
-//! Numbers are big-endian. Extents ascend, do not overlap, and have 1 byte to 4 MiB.
+//! Numbers are big-endian. Extents are in ascending order, do not overlap, and are 1 byte to 4 MiB long.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use sha2::{Digest, Sha256};
@@ -14,27 +14,27 @@ const HEADER_BYTES: usize = 16;
 const EXTENT_HEADER_BYTES: usize = 12;
 const DIGEST_BYTES: usize = 32;
 const MAX_EXTENT_BYTES: usize = 4 << 20;
-/// Zeros are left out in blocks of this size.
+/// Granularity of zero detection: the encoder omits all-zero blocks of this size.
 const BLOCK_BYTES: usize = 64 << 10;
 
-/// Whether all bytes are zero.
+/// Returns whether all bytes are zero.
 #[must_use]
 pub fn is_zero(bytes: &[u8]) -> bool {
     static ZEROS: [u8; 4096] = [0; 4096];
     bytes.chunks(ZEROS.len()).all(|chunk| ZEROS.starts_with(chunk))
 }
 
-/// Encodes contents piece by piece.
+/// Incremental encoder for a sparse stream.
 #[derive(Debug)]
 pub struct Encoder {
     size_bytes: u64,
-    /// Encoded and not yet returned.
+    /// Encoded bytes that have not been returned to the caller yet.
     output: BytesMut,
     hash: Sha256,
 }
 
 impl Encoder {
-    /// Begins contents of this size.
+    /// Starts a stream for a volume of `size_bytes`.
     #[must_use]
     pub fn new(size_bytes: u64) -> Self {
         let mut output = BytesMut::from(&MAGIC[..]);
@@ -46,7 +46,8 @@ impl Encoder {
         }
     }
 
-    /// Returns the next bytes of the stream, which may be none. `offset` lies after the data given before.
+    /// Encodes `data` at `offset` and returns the next bytes of the stream, which may be empty. `offset` must
+    /// not be before the end of the previous extent.
     pub fn extent(&mut self, offset: u64, data: &[u8]) -> Bytes {
         let offsets = (offset..).step_by(BLOCK_BYTES);
         for (offset, block) in offsets
@@ -61,7 +62,8 @@ impl Encoder {
         self.output.split().freeze()
     }
 
-    /// Like [`Self::extent`] for a single zero, which is sent all the same so that the receiver does not time out.
+    /// Encodes a single zero byte at `offset`. Unlike [`Self::extent`], this always produces output, so that
+    /// the receiver does not time out during a long run of zeros.
     pub fn keep_alive(&mut self, offset: u64) -> Bytes {
         self.output.put_u64(offset);
         self.output.put_u32(1);
@@ -69,7 +71,7 @@ impl Encoder {
         self.extent(offset, &[])
     }
 
-    /// Returns the end of the stream.
+    /// Returns the end of the stream: the terminator and the checksum.
     #[must_use]
     pub fn finish(mut self) -> Bytes {
         self.output.put_u64(self.size_bytes);
@@ -80,38 +82,40 @@ impl Encoder {
     }
 }
 
-/// What is wrong with a sparse stream.
+/// The error for a malformed, truncated or corrupted sparse stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the sparse stream {0}")]
 pub struct InvalidStream(&'static str);
 
-/// Decodes a stream as it arrives. Its extents can be trusted only after [`Decoder::finish`].
+/// Incremental decoder for a sparse stream. The checksum is at the end, so extents are unverified until
+/// [`Decoder::finish`] succeeds.
 #[derive(Debug, Default)]
 pub struct Decoder {
     input: BytesMut,
     size_bytes: Option<u64>,
-    /// The end of the last extent.
+    /// End offset of the last decoded extent.
     position: u64,
     ended: bool,
     hash: Sha256,
 }
 
 impl Decoder {
-    /// Adds the next bytes of the stream.
+    /// Appends received bytes to the input buffer.
     pub fn push(&mut self, bytes: &[u8]) {
         self.input.put_slice(bytes);
     }
 
-    /// The size of the contents, once [`Decoder::extent`] has seen the header.
+    /// Returns the volume size, once [`Decoder::extent`] has parsed the header.
     #[must_use]
     pub const fn size_bytes(&self) -> Option<u64> {
         self.size_bytes
     }
 
-    /// The next extent and its offset, if all of it has arrived.
+    /// Returns the offset and data of the next extent, or `None` if more input is needed or the stream has
+    /// ended.
     ///
     /// # Errors
-    /// If the stream is malformed or its checksum does not match.
+    /// Fails if the stream is malformed or its checksum does not match.
     pub fn extent(&mut self) -> Result<Option<(u64, Bytes)>, InvalidStream> {
         if self.size_bytes.is_none() && self.input.len() >= HEADER_BYTES {
             let mut header = self.take(HEADER_BYTES);
@@ -129,6 +133,8 @@ impl Decoder {
         };
         let offset = header.get_u64();
         let length = header.get_u32() as usize;
+        // An extent must be within the volume, in order and not too long. Only the terminator, whose offset
+        // is the volume size, may be empty.
         let end = offset.checked_add(length as u64).filter(|end| *end <= size_bytes);
         let end = end.filter(|_| offset >= self.position && length <= MAX_EXTENT_BYTES);
         let end = end.filter(|end| length > 0 || *end == size_bytes);
@@ -145,25 +151,28 @@ impl Decoder {
         if length > 0 {
             return Ok(Some((offset, data)));
         }
+        // This is the terminator. The digest that follows covers everything up to this point.
         if self.input.split_to(DIGEST_BYTES) != self.hash.finalize_reset()[..] {
             return Err(InvalidStream(
                 "does not match its SHA-256: it was modified in transit",
             ));
         }
         self.ended = true;
+        // Recurse once to reject trailing bytes.
         self.extent()
     }
 
-    /// Checks that the stream was complete, and returns the size of the contents.
+    /// Checks that the stream was complete, and returns the volume size.
     ///
     /// # Errors
-    /// If it ended early.
+    /// Fails if the stream is truncated.
     pub fn finish(&self) -> Result<u64, InvalidStream> {
         self.size_bytes
             .filter(|_| self.ended)
             .ok_or(InvalidStream("is truncated"))
     }
 
+    /// Removes `length` bytes from the input and adds them to the running checksum.
     fn take(&mut self, length: usize) -> Bytes {
         let bytes = self.input.split_to(length).freeze();
         self.hash.update(&bytes);

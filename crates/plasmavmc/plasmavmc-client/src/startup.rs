@@ -1,53 +1,56 @@
-//! How VMs start and stop with their node: what the control plane, the agent and `hearth down` agree on.
+//! Definitions that the control plane, the agent and `hearth down` share for starting and stopping VMs with
+//! their node.
 
 use serde::{Deserialize, Serialize};
 
 use crate::settings::VmSettings;
 
-/// The agent follows `start_order`, `start_delay_s` and `shutdown_timeout_s`.
+/// Agent feature flag for `start_order`, `start_delay_s` and `shutdown_timeout_s`.
 pub const FEATURE: &str = "start_order";
-/// The beginning of the state reason of a VM that waits for its turn.
+/// Prefix of the state reason of a VM that is waiting in the start order.
 pub const WAITING: &str = "waiting for its turn in the start order";
-/// The prefix of the nodes' session keys in Chainfire. Each is attached to its agent's lease.
+/// Prefix of the node session keys in Chainfire. Each key is attached to its agent's lease.
 pub const SESSIONS: &str = "/plasmavmc/v1/sessions/";
 
-/// The published part of a session key's value.
+/// The fields of a session key's value that other components may read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[non_exhaustive]
 pub struct Session {
-    /// The node runs HA guests. Its guard kills them if Chainfire disappears.
+    /// Whether the node runs HA guests. Its guard (the fencing agent) kills them if Chainfire becomes
+    /// unreachable.
     #[serde(default)]
     pub has_ha_guests: bool,
-    /// The node is shutting down.
+    /// Whether the node is shutting down.
     #[serde(default)]
     pub is_stopping: bool,
 }
 
-/// What became of a node's guests at its shutdown, by VM id.
+/// The outcome of stopping a node's guests at shutdown. Each field lists VM ids.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct StopReport {
-    /// They shut down cleanly.
+    /// VMs that shut down cleanly.
     pub stopped: Vec<String>,
-    /// They were powered off.
+    /// VMs that were powered off forcibly.
     pub forced: Vec<String>,
-    /// They were not running.
+    /// VMs that were already stopped.
     pub were_off: Vec<String>,
-    /// They may still be running.
+    /// VMs that could not be stopped and may still be running.
     pub failed: Vec<String>,
-    /// HA VMs with a local root disk, if the control plane could not be told to wait for them.
+    /// HA VMs with a local root disk. Filled only if the agent could not announce the shutdown to the control
+    /// plane, which therefore may not wait for the node to return.
     pub unannounced: Vec<String>,
 }
 
 impl VmSettings {
-    /// Whether any setting needs [`FEATURE`].
+    /// Returns whether any setting requires the agent feature [`FEATURE`].
     #[must_use]
     pub const fn has_startup(&self) -> bool {
         self.start_order.is_some() || self.start_delay_s.is_some() || self.shutdown_timeout_s.is_some()
     }
 
-    /// These settings with the start order, start delay and shutdown timeout of `other`.
+    /// Returns these settings with the start order, start delay and shutdown timeout taken from `other`.
     #[must_use]
     pub fn with_startup_of(self, other: &Self) -> Self {
         Self {

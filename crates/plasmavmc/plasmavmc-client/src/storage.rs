@@ -1,4 +1,4 @@
-//! Storage pools, and moving disks between pools, classes and nodes.
+//! REST types and client calls for storage pools and for moving disks between pools, classes and nodes.
 
 use std::ops::Deref;
 
@@ -12,11 +12,12 @@ use utoipa::ToSchema;
 use crate::types::{PageQuery, Volume, VolumeCreate};
 use crate::{ClientError, PlasmaClient};
 
-/// The agent has storage pools, moves disks and replicates them.
+/// Agent feature flag for storage pools, disk moves and replication.
 pub const FEATURE: &str = "disk_moves";
-/// The node runs a release whose servers keep the deletion protection of volumes and the descriptions of VMs.
+/// Agent feature flag of releases whose servers preserve the deletion protection of volumes and the
+/// descriptions of VMs.
 pub const PROTECTION_FEATURE: &str = "volume_protection";
-/// The pool in a node's data directory.
+/// Name of the pool in a node's data directory.
 pub const DEFAULT_POOL: &str = "default";
 
 /// The body of `POST /v1/projects/{project}/volumes`.
@@ -30,7 +31,7 @@ pub struct VolumeConfig {
     /// The storage pool of a local volume.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pool: Option<String>,
-    /// Refuse to delete or overwrite it.
+    /// Whether the volume is protected from being deleted or overwritten.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub deletion_protection: bool,
 }
@@ -45,7 +46,7 @@ impl From<VolumeCreate> for VolumeConfig {
     }
 }
 
-// Serde's `flatten` would let unknown fields pass.
+// Deserialization is written by hand because serde's `flatten` would accept unknown fields.
 impl TryFrom<Map<String, Value>> for VolumeConfig {
     type Error = serde_json::Error;
 
@@ -78,7 +79,7 @@ pub struct VolumeDetails {
     /// The storage pool of a local volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pool: Option<String>,
-    /// Refuse to delete or overwrite it.
+    /// Whether the volume is protected from being deleted or overwritten.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub deletion_protection: bool,
 }
@@ -101,12 +102,12 @@ impl Deref for VolumeDetails {
     }
 }
 
-/// Changes to a volume. What is omitted stays as it is.
+/// Changes to a volume. Omitted fields are unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 #[serde(deny_unknown_fields)]
 pub struct VolumeUpdate {
-    /// Refuse to delete or overwrite it.
+    /// Whether the volume is protected from being deleted or overwritten.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub deletion_protection: Option<bool>,
 }
@@ -114,7 +115,6 @@ pub struct VolumeUpdate {
 /// A page of volumes, in order of creation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumePage {
-    /// The volumes.
     pub items: Vec<VolumeDetails>,
     /// Absent on the last page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -129,36 +129,36 @@ pub struct DiskMove {
     /// Storage class: `local`, `shared` or `rbd`. Default: `local`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub class: Option<String>,
-    /// Storage pool of a local disk. Default: its present one, or `default`.
+    /// Storage pool of a local disk. Default: the current pool, or `default`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pool: Option<String>,
-    /// Node of a detached local volume. Default: its present one, or the one with the most free space.
+    /// Node of a detached local volume. Default: the current node, or the node with the most free space.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
 }
 
-/// A directory in which a node keeps local disks.
+/// A directory in which a node stores local disks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct StoragePool {
-    /// Its name; `default` is the node's data directory.
+    /// Name of the pool; `default` is the node's data directory.
     pub name: String,
-    /// The node.
+    /// Name of the node.
     pub node: String,
-    /// The size of its file system.
+    /// Size of the pool's file system.
     pub total_bytes: u64,
-    /// The sum of the sizes of its disks and replicas.
+    /// Total size of the disks and replicas in the pool.
     pub allocated_bytes: u64,
-    /// What is really used of its file system. Absent with `error`.
+    /// Space actually used on the file system. Absent if `error` is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub used_bytes: Option<u64>,
-    /// The same for pools that share one file system of one host.
+    /// Identifies the file system: pools on the same file system of the same host have the same value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub file_system: Option<String>,
-    /// Its directory, if the node has responded.
+    /// The pool's directory; absent if the node has not responded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub path: Option<String>,
-    /// Why it cannot be used or measured.
+    /// Why the pool cannot be used or measured.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
 }
@@ -167,15 +167,12 @@ pub struct StoragePool {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct StoragePoolList {
-    /// The pools, by name.
+    /// The pools, ordered by name.
     pub items: Vec<StoragePool>,
 }
 
 impl PlasmaClient {
-    /// [`Self::create_volume`] with a pool.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Creates a volume like [`Self::create_volume`], but also accepts a pool and deletion protection.
     pub async fn create_volume_from(
         &self,
         project: &Name,
@@ -189,10 +186,7 @@ impl PlasmaClient {
         .await
     }
 
-    /// [`Self::get_volume`] with its pool.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Gets a volume like [`Self::get_volume`], but returns all fields.
     pub async fn get_volume_details(
         &self,
         project: &Name,
@@ -203,10 +197,7 @@ impl PlasmaClient {
             .await
     }
 
-    /// Changes a volume's settings.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Updates a volume's settings.
     pub async fn update_volume(
         &self,
         project: &Name,
@@ -222,9 +213,6 @@ impl PlasmaClient {
     }
 
     /// Moves a volume to another pool, class or node.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn move_volume(
         &self,
         project: &Name,
@@ -237,9 +225,6 @@ impl PlasmaClient {
     }
 
     /// Moves a VM's root disk to another pool or class.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn move_root_disk(
         &self,
         project: &Name,
@@ -254,20 +239,14 @@ impl PlasmaClient {
         .await
     }
 
-    /// The storage pools of a node.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Lists the storage pools of a node.
     pub async fn storage_pools(&self, node: &Name) -> Result<StoragePoolList, ClientError> {
         let path = format!("/v1/nodes/{node}/pools");
         self.call("listing storage pools", self.rest.request(Method::GET, &path))
             .await
     }
 
-    /// [`Self::all_volumes`] with their pools.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Lists volumes like [`Self::all_volumes`], but returns all fields.
     pub async fn all_volume_details(
         &self,
         project: &Name,

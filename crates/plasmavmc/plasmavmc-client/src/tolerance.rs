@@ -1,4 +1,5 @@
-//! How this client treats the responses of later releases.
+//! Forward-compatibility rules for responses from newer servers: fallbacks for unknown enum values, and the
+//! requests that send part of a response back to the server.
 
 use hearth_service::rest::tolerance::{Tolerance, WriteBack};
 
@@ -6,6 +7,7 @@ const BRIDGED_NETWORK: &str = "/v1/bridged-networks/{network}";
 const BACKUP_SCHEDULE: &str = "/v1/projects/{project}/backup-schedules/{schedule}";
 const LOAD_BALANCER: &str = "/v1/projects/{project}/load-balancers/{load_balancer}";
 
+/// Declares that `request_part` of a rule change contains rules read from the security group.
 const fn security_rules(request_part: &'static str) -> WriteBack {
     WriteBack {
         write_path: "/v1/projects/{project}/security-groups/{group}/rules",
@@ -16,10 +18,12 @@ const fn security_rules(request_part: &'static str) -> WriteBack {
     }
 }
 
-/// Public for the test that compares it with the OpenAPI document.
+/// This client's forward-compatibility rules. Public only for the test that compares them with the OpenAPI
+/// document.
 #[doc(hidden)]
 pub const TOLERANCE: Tolerance = Tolerance {
-    // A trash item with an unknown reason counts as superseded, which `trash purge --all` spares.
+    // A trash item with an unknown reason is read as `superseded`, so that `trash purge --all` does not
+    // delete it.
     stand_ins: &["unknown", "down", "other", "on", "superseded"],
     write_backs: &[
         WriteBack::body(BRIDGED_NETWORK, "/config"),

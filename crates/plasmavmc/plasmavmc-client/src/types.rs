@@ -1,7 +1,7 @@
-//! What the REST API speaks: requests and answers of `/v1`, as JSON.
+//! JSON request and response types of the `/v1` REST API.
 //!
-//! Sizes are in bytes, times are RFC 3339 texts in UTC. Fields are only ever added, and added ones are optional
-//! for a reader.
+//! Sizes are in bytes, and times are RFC 3339 strings in UTC. Fields are never removed, and readers must
+//! treat newly added fields as optional.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -104,7 +104,7 @@ const fn default_memory() -> u64 {
     256 << 20
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "the form that serde asks for")]
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde requires this signature")]
 const fn is_false(value: &bool) -> bool {
     !*value
 }
@@ -114,7 +114,8 @@ const fn default_true() -> bool {
 }
 
 impl VmCreate {
-    /// A request with the defaults: one CPU, 256 MiB, the image's own disk size, started at once.
+    /// Creates a request with the defaults: one vCPU, 256 MiB of memory, the image's disk size, and an
+    /// immediate start.
     #[must_use]
     pub fn new(name: impl Into<String>, image: impl Into<String>) -> Self {
         Self {
@@ -169,7 +170,7 @@ pub enum VmState {
 }
 
 impl VmState {
-    /// The text that stands in JSON and tables.
+    /// Returns the name used in JSON and in CLI tables.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -206,20 +207,19 @@ pub enum Power {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum RestartPolicy {
-    /// After a failure of its process or its node.
+    /// Restart after the guest's process or its node fails.
     #[default]
     OnFailure,
-    /// Also after it shuts itself down.
+    /// Restart after failures, and also after the guest shuts itself down.
     Always,
-    /// Never; it stays off until it is started.
+    /// Never restart; the VM stays off until it is started explicitly.
     Never,
 }
 
 impl RestartPolicy {
-    /// All of them.
     pub const ALL: [Self; 3] = [Self::OnFailure, Self::Always, Self::Never];
 
-    /// The word for it.
+    /// Returns the name used in JSON.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -245,7 +245,7 @@ pub struct Vm {
     /// Identifier of the project.
     #[schema(value_type = String, format = Uuid)]
     pub project_id: ProjectId,
-    /// Name of the image that it was created from.
+    /// Name of the image that the VM was created from.
     pub image: String,
     /// Identifier of that image.
     #[schema(value_type = String, format = Uuid)]
@@ -278,7 +278,7 @@ pub struct Vm {
     /// Hypervisor.
     #[serde(default)]
     pub hypervisor: String,
-    /// Image that it boots from while in rescue mode.
+    /// Image that the VM boots from while in rescue mode.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rescue_image: Option<String>,
     /// Name of the boot volume.
@@ -300,7 +300,7 @@ pub struct Vm {
     /// Explanation of the state, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state_reason: Option<String>,
-    /// The node that it is placed on.
+    /// The node that the VM is placed on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
     /// Target node of the live migration in progress.
@@ -332,8 +332,8 @@ pub struct Vm {
 }
 
 impl Vm {
-    /// True when what is wanted has been reached: the last change was taken over and the state is the desired one.
-    /// A deletion has been reached when the VM is not found any more.
+    /// Returns whether the node has applied the latest generation and the VM is in its desired power and
+    /// pause state. This does not cover deletion, which is complete when the VM is no longer found.
     #[must_use]
     pub fn is_settled(&self) -> bool {
         let reached = match self.desired_power {
@@ -402,18 +402,18 @@ pub struct VmRescue {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum OperationState {
-    /// The node has not reported on it yet.
+    /// The node has not reported on the operation yet.
     Pending,
-    /// The node is working on it.
+    /// The node is executing the operation.
     Running,
-    /// It has completed.
+    /// The operation has completed.
     Done,
-    /// It has failed; see `error`.
+    /// The operation has failed; see `error`.
     Failed,
 }
 
 impl OperationState {
-    /// The text that stands in JSON and tables.
+    /// Returns the name used in JSON and in CLI tables.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -437,7 +437,7 @@ pub struct Operation {
     /// Name of the project; `cluster` for an operation of the cluster.
     #[schema(value_type = String)]
     pub project: Name,
-    /// Name of the VM, or else of the volume, image, node or backup target that it works on.
+    /// Name of the operation's subject: a VM, volume, image, node or backup target.
     #[schema(value_type = String)]
     pub vm: Name,
     /// Identifier of the VM.
@@ -447,13 +447,13 @@ pub struct Operation {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub volume: Option<Name>,
-    /// The principal that requested it.
+    /// The principal that requested the operation.
     pub who: String,
     /// The state of the operation.
     pub state: OperationState,
     /// The steps observed so far.
     pub steps: Vec<OperationStep>,
-    /// Why it failed, or what currently blocks it.
+    /// Why the operation failed, or what currently blocks it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
     /// Progress or result.
@@ -471,7 +471,7 @@ pub struct Operation {
 pub struct OperationStep {
     /// Name of the step.
     pub name: String,
-    /// When it was observed (RFC 3339).
+    /// When the step was observed (RFC 3339).
     pub at: String,
 }
 
@@ -497,7 +497,7 @@ pub enum ImageFormat {
 }
 
 impl ImageFormat {
-    /// The text that stands in JSON, query strings and the agent's protocol.
+    /// Returns the name used in JSON, query strings and the agent protocol.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -550,9 +550,9 @@ pub struct ImageQuery {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum NodeState {
-    /// Its agent holds its lease.
+    /// The node's agent holds its lease.
     Ready,
-    /// Its lease has expired: the agent or the host is down or unreachable.
+    /// The lease has expired: the agent or the host is down or unreachable.
     Down,
 }
 
@@ -563,9 +563,9 @@ pub struct Node {
     pub name: String,
     /// Whether the node is available.
     pub state: NodeState,
-    /// Whether new VMs may be placed on it.
+    /// Whether new VMs may be placed on the node.
     pub schedulable: bool,
-    /// Whether its VMs are being migrated to other nodes.
+    /// Whether the node's VMs are being migrated to other nodes.
     #[serde(default)]
     pub draining: bool,
     /// Virtual CPUs available to guests.
@@ -580,7 +580,7 @@ pub struct Node {
     pub memory_bytes_claimed: u64,
     /// Disk space allocated to VMs, in bytes.
     pub disk_bytes_claimed: u64,
-    /// Number of VMs placed on it.
+    /// Number of VMs placed on the node.
     pub vms: u32,
     /// `routed` or `user`.
     pub network_mode: String,
@@ -588,7 +588,7 @@ pub struct Node {
     pub accelerator: String,
     /// Why this accelerator was chosen.
     pub accelerator_reason: String,
-    /// Version of its agent.
+    /// Version of the node's agent.
     pub agent_version: String,
     /// Labels from the agent's configuration, overridden by those set through the API.
     #[serde(default)]
@@ -609,7 +609,7 @@ pub struct Node {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NodeUpdate {
-    /// Whether new VMs may be placed on it; false cordons it.
+    /// Whether new VMs may be placed on the node; `false` cordons it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub schedulable: Option<bool>,
     /// `true` cordons the node and live-migrates its running VMs away, until this is set to `false` or the node is
@@ -638,7 +638,7 @@ pub struct NodeVm {
     /// Target node of the live migration in progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moving_to: Option<String>,
-    /// Why it cannot be live-migrated now.
+    /// Why the VM cannot be live-migrated now.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stays: Option<String>,
 }
@@ -716,7 +716,7 @@ pub enum GroupRule {
 }
 
 impl GroupRule {
-    /// The text that stands in JSON and tables.
+    /// Returns the name used in JSON and in CLI tables.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -749,7 +749,7 @@ pub struct Group {
     pub rule: GroupRule,
     /// Whether the rule is a requirement rather than a preference.
     pub strict: bool,
-    /// Number of VMs in it.
+    /// Number of VMs in the group.
     pub vms: u32,
     /// The members; omitted in lists.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -767,7 +767,7 @@ pub struct GroupMember {
     /// Name.
     #[schema(value_type = String)]
     pub name: Name,
-    /// The node that it is placed on.
+    /// The node that the VM is placed on.
     pub node: String,
 }
 
@@ -781,12 +781,12 @@ pub struct GroupList {
 /// The scheduler's evaluation of a VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Explanation {
-    /// Whether it could be placed now.
+    /// Whether the VM could be placed now.
     pub placeable: bool,
-    /// Whether it would be restarted elsewhere if its node were lost, and what prevents that.
+    /// Whether the VM would be restarted on another node if its node were lost, and what prevents that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restart_elsewhere: Option<String>,
-    /// Why the project's quota rejects it, if it does.
+    /// Why the project's quota rejects the VM, if it does.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota: Option<String>,
     /// All nodes: eligible ones, best first, then the others by name.
@@ -798,15 +798,15 @@ pub struct Explanation {
 pub struct NodeExplanation {
     /// Name of the node.
     pub node: String,
-    /// Whether it can take the VM.
+    /// Whether the VM can be placed on the node.
     pub fits: bool,
-    /// Whether the VM is placed there now.
+    /// Whether the VM is currently placed on the node.
     #[serde(default)]
     pub current: bool,
-    /// Why it cannot take the VM.
+    /// Why the VM cannot be placed on the node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub reasons: Vec<String>,
-    /// Its score, if it can take the VM.
+    /// The node's score, if the VM can be placed on it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub weight: Option<WeightShown>,
 }
@@ -816,7 +816,8 @@ pub struct NodeExplanation {
 pub struct WeightShown {
     /// Sum of the other fields.
     pub total: u64,
-    /// Utilization of its scarcest resource after the placement (free share, if the policy packs VMs).
+    /// Utilization of the node's scarcest resource after the placement (the free share, if the policy packs
+    /// VMs).
     pub room: u64,
     /// Penalty for violating preferred placement groups.
     pub groups: u64,

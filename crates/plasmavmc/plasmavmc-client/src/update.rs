@@ -1,4 +1,4 @@
-//! Changing and rebooting a VM.
+//! REST types and client calls for updating and rebooting a VM.
 
 use std::collections::BTreeMap;
 
@@ -13,15 +13,15 @@ use crate::settings::{VmDetails, VmSettings};
 use crate::types::RestartPolicy;
 use crate::{ClientError, PlasmaClient};
 
-/// Changes to a VM. What is omitted stays as it is.
+/// Changes to a VM. Omitted fields are unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct VmUpdate {
-    /// New name. The DNS record and the host name follow it.
+    /// New name. The DNS record and the host name change with it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// Notes on it: at most 8 KiB of text. Empty removes them.
+    /// Free-form notes about the VM, at most 8 KiB. An empty string removes them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub description: Option<String>,
     /// Virtual CPUs.
@@ -36,7 +36,7 @@ pub struct VmUpdate {
     /// Labels to set; `null` removes one. Other labels are kept.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, Option<String>>,
-    /// SSH public keys, which replace all present ones.
+    /// SSH public keys, which replace all existing keys.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ssh_keys: Option<Vec<String>>,
     /// cloud-init user data; empty removes it.
@@ -68,14 +68,14 @@ pub struct VmReboot {
 }
 
 impl VmSettings {
-    /// These settings with a merge patch applied.
+    /// Returns these settings with a JSON merge patch applied.
     ///
     /// # Errors
-    /// An unknown setting, or an invalid value.
+    /// Fails if the patch names an unknown setting or contains an invalid value.
     pub fn patched(&self, patch: &Map<String, Value>) -> Result<Self, serde_json::Error> {
         let mut fields = self.to_map();
         merge(&mut fields, patch);
-        // A misspelt name must not pass just because its value is `null`.
+        // Merging drops keys whose value is `null`, so check those separately to catch misspelled names.
         for name in patch.keys().filter(|name| !fields.contains_key(*name)) {
             let alone = Value::Object(Map::from_iter([(name.clone(), Value::Null)]));
             if let Err(error) = serde_json::from_value::<Self>(alone)
@@ -88,7 +88,7 @@ impl VmSettings {
     }
 }
 
-/// RFC 7396 section 2.
+/// Applies a JSON merge patch to `target` (RFC 7396, section 2).
 fn merge(target: &mut Map<String, Value>, patch: &Map<String, Value>) {
     for (name, change) in patch {
         let merged = match (target.remove(name), change) {
@@ -108,10 +108,8 @@ fn merge(target: &mut Map<String, Value>, patch: &Map<String, Value>) {
 }
 
 impl PlasmaClient {
-    /// Changes a VM. With `if_match`, an ETag from [`Self::get_vm_with_etag`], it fails if the VM has changed since.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Updates a VM. If `if_match` is an ETag from [`Self::get_vm_with_etag`], the call fails if the VM has
+    /// changed since that read.
     pub async fn update_vm(
         &self,
         project: &Name,
@@ -127,10 +125,7 @@ impl PlasmaClient {
         self.change("changing a VM", request).await
     }
 
-    /// A VM and its ETag.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Gets a VM and its ETag.
     pub async fn get_vm_with_etag(
         &self,
         project: &Name,
@@ -150,10 +145,7 @@ impl PlasmaClient {
         Ok((details, etag))
     }
 
-    /// Shuts a VM down and starts it again, with its pending changes.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Shuts a VM down and starts it again, applying its pending changes.
     pub async fn reboot_vm(
         &self,
         project: &Name,

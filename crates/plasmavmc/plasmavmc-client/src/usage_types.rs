@@ -1,4 +1,4 @@
-//! What VMs have taken.
+//! REST types for the resource usage of VMs.
 
 use hearth_types::{Name, PageToken, VmId};
 use serde::{Deserialize, Serialize};
@@ -19,10 +19,10 @@ pub struct VmUsage {
     pub memory_bytes: u64,
     /// Size of the root disk in bytes, excluding volumes.
     pub disk_bytes: u64,
-    /// Deletion time (RFC 3339), if it was deleted.
+    /// Deletion time (RFC 3339), if the VM was deleted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gone_at: Option<String>,
-    /// Usage in each of the last 14 months in which it existed, oldest first.
+    /// Usage in each of the last 14 months in which the VM existed, oldest first.
     pub months: Vec<MonthUsage>,
 }
 
@@ -32,9 +32,9 @@ pub struct MonthUsage {
     /// Calendar month in UTC.
     #[schema(example = "2026-12")]
     pub month: String,
-    /// Seconds for which it existed.
+    /// Seconds for which the VM existed.
     pub here_s: u64,
-    /// Seconds for which it was running.
+    /// Seconds for which the VM was running.
     pub on_s: u64,
     /// CPU seconds used, including device emulation.
     pub cpu_s: u64,

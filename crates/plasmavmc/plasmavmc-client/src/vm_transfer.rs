@@ -1,4 +1,4 @@
-//! Importing and exporting whole VMs.
+//! REST types and client calls for importing and exporting whole VMs.
 
 use std::io;
 
@@ -19,7 +19,7 @@ use crate::{ClientError, PlasmaClient};
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct VmImportQuery {
-    /// Name of the new VM. Default: that of the source.
+    /// Name of the new VM. Default: the source VM's name.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[param(nullable = false)]
     pub name: Option<String>,
@@ -69,7 +69,7 @@ pub struct VmExportQuery {
     pub sparse: bool,
 }
 
-/// What an import has created, or would create.
+/// The VM that an import created, or would create in a dry run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct VmImport {
@@ -79,16 +79,16 @@ pub struct VmImport {
     pub vcpus: u32,
     /// Memory in bytes.
     pub memory_bytes: u64,
-    /// The SMBIOS UUID, if that of the source is kept.
+    /// The SMBIOS UUID, if the source's UUID is preserved.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uuid: Option<String>,
     /// Firmware, buses and models.
     pub settings: VmSettings,
-    /// Its disks, the root disk first.
+    /// The disks, with the root disk first.
     pub disks: Vec<ImportedDisk>,
-    /// Its NICs.
+    /// The NICs.
     pub nics: Vec<ImportedNic>,
-    /// What is not kept, or differs from the source.
+    /// Properties of the source that are dropped or changed.
     pub warnings: Vec<String>,
 }
 
@@ -96,9 +96,9 @@ pub struct VmImport {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct ImportedDisk {
-    /// Its name in the source, such as `scsi0`.
+    /// Name of the disk in the source, such as `scsi0`.
     pub source: String,
-    /// Name of its volume; omitted for the root disk.
+    /// Name of the new volume; omitted for the root disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume: Option<String>,
     /// Size in bytes.
@@ -109,19 +109,19 @@ pub struct ImportedDisk {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct ImportedNic {
-    /// Its name in the source, such as `net0`.
+    /// Name of the NIC in the source, such as `net0`.
     pub source: String,
-    /// Its network in the source.
+    /// The NIC's network in the source.
     pub source_network: String,
-    /// Its network; omitted for the shared one.
+    /// The NIC's new network; omitted for the shared network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<String>,
-    /// Its MAC address, if that of the source is kept.
+    /// The MAC address, if the source's address is preserved.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mac: Option<String>,
 }
 
-/// A VM stream that is being received.
+/// An export that is being downloaded as a sparse VM stream.
 #[derive(Debug)]
 pub struct VmExport<'a> {
     client: &'a PlasmaClient,
@@ -130,10 +130,8 @@ pub struct VmExport<'a> {
 }
 
 impl VmExport<'_> {
-    /// The next extent and its offset. They can be trusted once this has returned `None`.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Returns the offset and data of the next extent. The checksum is at the end of the stream, so extents
+    /// are unverified until this method returns `Ok(None)`.
     pub async fn next(&mut self) -> Result<Option<(u64, Bytes)>, ClientError> {
         let invalid = |error| {
             self.client.transport(format!(
@@ -154,9 +152,6 @@ impl VmExport<'_> {
 
 impl PlasmaClient {
     /// Creates a stopped VM from an OVA, a VMA or a VM stream. The call has no timeout.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn import_vm(
         &self,
         project: &Name,
@@ -172,10 +167,7 @@ impl PlasmaClient {
         self.change("importing a VM", request).await
     }
 
-    /// Opens the description and the disks of a VM, as they are at this moment. The call has no timeout.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Starts a point-in-time export of a VM's description and disks. The call has no timeout.
     pub async fn export_vm(&self, project: &Name, vm: &Name) -> Result<VmExport<'_>, ClientError> {
         let request = self
             .rest

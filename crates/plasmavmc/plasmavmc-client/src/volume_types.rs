@@ -1,4 +1,4 @@
-//! What the REST API speaks of volumes.
+//! REST types for volumes.
 
 use hearth_types::{Name, PageToken, ProjectId, VolumeId};
 use serde::{Deserialize, Serialize};
@@ -17,7 +17,7 @@ pub struct VolumeCreate {
     /// Storage class: `local` (on one node), `shared` (available on every node) or `rbd` (Ceph). Default: `local`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub class: String,
-    /// Node of a local volume. Default: the one with the most free space.
+    /// Node of a local volume. Default: the node with the most free space.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
     /// Image to copy.
@@ -31,7 +31,7 @@ pub struct VolumeCreate {
     pub snapshot: bool,
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "the form that serde asks for")]
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde requires this signature")]
 const fn is_false(value: &bool) -> bool {
     !*value
 }
@@ -56,24 +56,24 @@ pub struct VolumeResize {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum VolumeState {
-    /// It is being created.
+    /// The volume is being created.
     Creating,
-    /// It is not attached.
+    /// The volume is not attached.
     Available,
-    /// It is being attached to a VM.
+    /// The volume is being attached to a VM.
     Attaching,
-    /// It is attached to a VM.
+    /// The volume is attached to a VM.
     Attached,
-    /// It is being detached.
+    /// The volume is being detached.
     Detaching,
-    /// It is being resized while detached.
+    /// The volume is being resized while detached.
     Resizing,
-    /// It is being deleted.
+    /// The volume is being deleted.
     Deleting,
 }
 
 impl VolumeState {
-    /// The text that stands in JSON and tables.
+    /// Returns the name used in JSON and in CLI tables.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -107,7 +107,7 @@ pub struct Volume {
     pub class: String,
     /// Requested size in bytes.
     pub size_bytes: u64,
-    /// Size last reported by its node, in bytes.
+    /// Size last reported by the volume's node, in bytes.
     pub seen_bytes: u64,
     /// Current state.
     pub state: VolumeState,
@@ -117,21 +117,21 @@ pub struct Volume {
     /// The node that a local volume is on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
-    /// Name of the VM that it is attached to.
+    /// Name of the VM that the volume is attached to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vm: Option<String>,
-    /// Name of the image that it was created from.
+    /// Name of the image that the volume was created from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<String>,
-    /// Name of the volume that it was copied from, at that time.
+    /// Name that the source volume had when this copy was made.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<String>,
-    /// Whether it is a snapshot.
+    /// Whether the volume is a snapshot.
     #[serde(default, skip_serializing_if = "is_false")]
     pub snapshot: bool,
     /// The serial number by which a guest finds the disk (`/dev/disk/by-id/virtio-SERIAL`).
     pub serial: String,
-    /// Incremented whenever another holder may open it.
+    /// Fencing epoch, incremented whenever another holder is allowed to open the volume.
     pub epoch: u64,
     /// Id of the most recent operation.
     #[serde(default, skip_serializing_if = "Option::is_none")]

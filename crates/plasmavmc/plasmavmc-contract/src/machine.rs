@@ -1,4 +1,4 @@
-//! The machine behind the API, and the imitated guest on its serial console.
+//! The mock's machine state, and the simulated guest on its serial console.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -11,12 +11,12 @@ use crate::wire::{
 };
 
 const MAX_VCPUS: u8 = 32;
-/// Longest command line that the kernel takes on x86-64.
+/// Maximum length of the kernel command line on x86-64.
 const MAX_ARGS: usize = 2048;
 const TICK: Duration = Duration::from_millis(50);
-/// The guest hears Ctrl+Alt+Del and takes a moment to end.
+/// Number of ticks that the guest takes to shut down after Ctrl+Alt+Del.
 const END_TICKS: u32 = 2;
-/// A word on the kernel's command line that makes the guest ignore Ctrl+Alt+Del.
+/// Kernel command line argument that makes the guest ignore Ctrl+Alt+Del.
 const DEAF: &str = "imitation.deaf";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,11 +43,13 @@ pub(crate) struct Machine {
     pub(crate) vcpus: u8,
     pub(crate) memory_mib: usize,
     boot: Option<BootSource>,
+    /// Whether each drive is the root device, by drive id.
     drives: BTreeMap<String, bool>,
+    /// The guest MAC address of each NIC, by interface id.
     nics: BTreeMap<String, Option<String>>,
     log: Option<File>,
     metrics: Option<String>,
-    /// Ticks left after Ctrl+Alt+Del.
+    /// Ticks left until the guest exits; set by Ctrl+Alt+Del.
     ending: Option<u32>,
 }
 
@@ -67,10 +69,11 @@ impl Machine {
         }
     }
 
-    /// To the log's file, else to standard output: there it is among the guest's words, as in the real one.
+    /// Writes a line to the log file. Without a log file, the line goes to stdout and is interleaved with the
+    /// guest's console output, as in Firecracker.
     pub(crate) fn log(&mut self, line: &str) {
         let line = format!("[{}] {line}\n", self.id);
-        // A full disk loses log lines, nothing else.
+        // Logging is best effort: a write error, such as a full disk, only loses the line.
         let _ = match &mut self.log {
             Some(file) => file.write_all(line.as_bytes()),
             None => std::io::stdout().write_all(line.as_bytes()),
@@ -85,7 +88,8 @@ impl Machine {
             return Err("Invalid LevelFilter".to_owned());
         }
         if let Some(path) = logger.log_path {
-            // Not for appending and not emptied: the real one writes over what is there.
+            // Like Firecracker, neither append nor truncate: existing contents are overwritten from the
+            // start.
             let file = OpenOptions::new()
                 .create(true)
                 .read(true)
@@ -272,7 +276,7 @@ impl Machine {
         }
     }
 
-    /// One tick of a running guest; true when it has ended.
+    /// Advances a running guest by one tick. Returns true when the guest has shut down.
     fn tick(&mut self, number: u64) -> bool {
         if self.state != State::Running {
             return false;
@@ -290,12 +294,13 @@ impl Machine {
 }
 
 fn say(text: &str) {
-    // Whoever closed the console does not hear it; the guest does not mind.
+    // Ignore errors: the guest keeps running if the console is closed.
     let _ = std::io::stdout().write_all(text.as_bytes());
     let _ = std::io::stdout().flush();
 }
 
-/// The guest: ticks while it runs, echoes what is typed.
+/// Runs the simulated guest, which prints ticks while it is running and echoes console input. Exits the
+/// process when the guest shuts down.
 pub(crate) async fn guest(machine: Arc<Mutex<Machine>>) {
     std::thread::spawn(echo);
     let mut number = 0;

@@ -1,22 +1,24 @@
-//! A strict imitation of Firecracker's API, as a process of its own: for tests, never shipped.
+//! A strict mock of Firecracker's API server, run as a separate process. It is used only in tests and is
+//! never shipped.
 //!
-//! It checks every member of every request, every limit and every rule of order, and answers in
-//! Firecracker's shapes. Written from the public description of the API. It runs no guest; in its place
-//! it counts ticks on the serial console while it is "running", echoes lines, and ends on Ctrl+Alt+Del
-//! like a guest whose kernel has `reboot=k`. What it does not know it refuses: it cannot be more
-//! lenient than the real one by accident, only stricter.
+//! The mock is written from Firecracker's public API description. It validates every request field, limit and
+//! ordering rule, and responds in Firecracker's format. It rejects anything that it does not know, so an
+//! omission makes it stricter than Firecracker, never more lenient.
+//!
+//! No real guest runs. While the machine is "running", the mock prints numbered ticks on the serial console,
+//! echoes its input, and exits on Ctrl+Alt+Del like a guest booted with `reboot=k`.
 //!
 //! ```text
 //!   NotStarted --InstanceStart--> Running <--PATCH /vm--> Paused
 //!                                    |  Ctrl+Alt+Del
 //!                                    v
-//!                              the process ends with 0
+//!                              the process exits with 0
 //! ```
 
 #![allow(
     clippy::print_stdout,
     clippy::print_stderr,
-    reason = "its output is its interface"
+    reason = "stdout and stderr are part of the mocked interface"
 )]
 
 mod machine;
@@ -36,10 +38,10 @@ use tokio::task::JoinSet;
 use machine::Machine;
 use wire::Answer;
 
-/// Firecracker's own limit of a body.
+/// Firecracker's limit on the size of a request body.
 const MAX_BODY: usize = 51_200;
 const MAX_CONNECTIONS: usize = 32;
-/// Firecracker's limit of an id.
+/// Firecracker's limit on the length of an instance id.
 const MAX_ID: usize = 64;
 
 struct Options {
@@ -113,7 +115,7 @@ async fn serve(stream: UnixStream, machine: Arc<Mutex<Machine>>) {
             Ok::<_, std::convert::Infallible>(response)
         }
     });
-    // A client that hangs up ends its connection, nothing else.
+    // A connection error, such as a client disconnect, affects only this connection.
     let _ = hyper::server::conn::http1::Builder::new()
         .serve_connection(TokioIo::new(stream), service)
         .await;

@@ -1,4 +1,4 @@
-//! Which requests there are, and the checks before one reaches the machine.
+//! Request routing and validation for the mock Firecracker API.
 
 use std::sync::{Mutex, PoisonError};
 
@@ -12,13 +12,13 @@ use crate::wire::{
     NetworkInterface, Vm,
 };
 
-/// A change of the machine whose values are read and checked for form.
+/// A parsed configuration change that has not been applied to the machine yet.
 type Change = Box<dyn FnOnce(&mut Machine) -> Result<(), String>>;
 
 const PRE_BOOT: &str = "The requested operation is not supported before starting the microVM.";
 const POST_BOOT: &str = "The requested operation is not supported after starting the microVM.";
 
-/// Answers one request.
+/// Handles one API request.
 pub(crate) fn answer(machine: &Mutex<Machine>, method: &Method, path: &str, body: &[u8]) -> Answer {
     let mut machine = machine.lock().unwrap_or_else(PoisonError::into_inner);
     machine.log(&format!(
@@ -73,7 +73,7 @@ fn put(machine: &mut Machine, path: &str, body: &[u8]) -> Result<Answer, String>
         Some((resource, id)) => (resource, Some(id)),
         None => (path.trim_start_matches('/'), None),
     };
-    // The body is read before the machine's state is looked at, as in the real one.
+    // Like Firecracker, parse the body before checking the machine's state.
     let set: Change = match (resource, id) {
         ("actions", None) => return act(machine, read::<Action>(body)?.action_type),
         ("machine-config", None) => with(read::<MachineConfig>(body)?, Machine::set_size),
@@ -117,6 +117,7 @@ fn put(machine: &mut Machine, path: &str, body: &[u8]) -> Result<Answer, String>
     Ok(Answer::done())
 }
 
+/// Binds `value` to its setter, so that the change can be applied after the state check.
 fn with<T: 'static>(value: T, set: impl FnOnce(&mut Machine, T) -> Result<(), String> + 'static) -> Change {
     Box::new(move |machine| set(machine, value))
 }

@@ -1,10 +1,13 @@
-//! Bodies and answers: every struct refuses members that it does not know.
+//! Request bodies and responses of the mock Firecracker API.
+//!
+//! Every request struct rejects unknown fields. Fields with a leading underscore are parsed for validation
+//! but not used.
 
 use hyper::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-/// An answer; an empty body goes with 204.
+/// An HTTP response. The body is empty for status 204.
 #[derive(Debug)]
 pub(crate) struct Answer {
     pub(crate) status: StatusCode,

@@ -1,5 +1,5 @@
-//! The contract suite over every backend: QEMU, Firecracker's imitation, the real Firecracker where one is
-//! named, and the backend that lives in memory only.
+//! Runs the contract suite against every hypervisor backend: QEMU, the Firecracker mock, the real Firecracker
+//! if `HEARTH_FIRECRACKER` is set, and the in-memory fake.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -48,7 +48,7 @@ fn spec(name: &str, image: &Path, format: ImageFormat) -> MachineSpec {
     }
 }
 
-/// A root whose sockets have longer paths than a Unix socket may have.
+/// Creates a root directory deep enough that socket paths in it exceed the Unix socket path limit.
 fn long_root(dir: &Path) -> PathBuf {
     let root = dir.join("a".repeat(60)).join("b".repeat(60));
     std::fs::create_dir_all(&root).unwrap();
@@ -63,7 +63,8 @@ fn raw_image(dir: &Path) -> PathBuf {
 
 #[tokio::test]
 async fn qemu_keeps_the_contract() {
-    // The suite boots its guest three times and never looks into it.
+    // The suite boots the guest several times but never logs in, so a boot sector suffices outside full test
+    // runs.
     if test_env::is_full() {
         qemu("contract-qemu", |_, _| None).await;
     } else {
@@ -92,7 +93,8 @@ async fn qemu_with_a_boot_sector() {
         ready: boot_sector::UP,
         typed: None,
         tick: None,
-        // The guest never writes to its overlay, so its next start reads the new sector.
+        // The guest never writes to its overlay, so its next start reads the new boot sector from the base
+        // image.
         deafen: Box::new(move || boot_sector::write_deaf(&image)),
         vanish: Box::new(kill_process),
     };
@@ -145,9 +147,9 @@ async fn qemu(name: &str, boot: fn(&Path, &Path) -> Option<Boot>) {
         root: Some(root),
         up: "hearth-tiny: kernel is up",
         ready: "tiny login: ",
-        typed: None, // tests/qemu.rs of the hypervisor's crate logs in
+        typed: None, // console input is covered by tests/qemu.rs in the hypervisor crate
         tick: None,
-        deafen: Box::new(|| {}), // a guest that boots is deaf
+        deafen: Box::new(|| {}), // a guest that is still booting ignores the power button
         vanish: Box::new(kill_process),
     };
     suite::run(&subject).await;
@@ -208,7 +210,8 @@ async fn imitation(name: &str, jailer: Option<PathBuf>) {
     let mut spec = spec(name, &raw_image(dir.path()), ImageFormat::Raw);
     spec.disk.size_bytes = 8 << 20;
     spec.seed = Some(seed);
-    // The imitation opens no device: everything about this one but its existence is checked.
+    // The mock does not open the TAP device, so it validates this NIC but does not require the device to
+    // exist.
     spec.nic = Some(NicSpec {
         mac: "02:00:00:00:00:0a".to_owned(),
         backend: NetBackend::Tap {
@@ -232,7 +235,7 @@ async fn imitation(name: &str, jailer: Option<PathBuf>) {
         ready: "imitation: kernel is up",
         typed: Some(("hello\n", "heard: hello")),
         tick: Some("tick "),
-        deafen: Box::new(|| {}), // it takes longer to end than the grace
+        deafen: Box::new(|| {}), // the mock's shutdown takes longer than the grace period
         vanish: Box::new(move |pid| {
             let user = std::fs::metadata(format!("/proc/{pid}")).unwrap().uid();
             assert_eq!(user != nix::unistd::geteuid().as_raw(), jailed);
@@ -242,8 +245,9 @@ async fn imitation(name: &str, jailer: Option<PathBuf>) {
     suite::run(&subject).await;
 }
 
-/// With a toy kernel of a few instructions: it ticks, and resets itself on Ctrl+Alt+Del. Ordinary kernels
-/// hang under the nested KVM of many test machines; this one runs. With its jailer, if that lies beside it.
+/// Uses a toy kernel of a few instructions that prints ticks and resets on Ctrl+Alt+Del, because ordinary
+/// kernels hang under nested KVM on many test machines. The backend uses the jailer if it is in the same
+/// directory as the `firecracker` binary.
 #[tokio::test]
 async fn the_real_firecracker_keeps_the_contract() {
     let Some(program) = std::env::var_os("HEARTH_FIRECRACKER").map(PathBuf::from) else {
@@ -280,8 +284,8 @@ async fn the_real_firecracker_keeps_the_contract() {
     suite::run(&subject).await;
 }
 
-/// The registry is the only place that knows the backends: a third one, which nothing outside that crate
-/// has heard of, is chosen by its name in the configuration and keeps the contract like the others.
+/// Only the registry knows the set of backends. An additional backend that no code outside the hypervisor
+/// crate refers to can be selected by name in the configuration and used like the others.
 #[tokio::test]
 async fn a_third_backend_is_chosen_by_its_name_from_the_configuration() {
     let dir = tempfile::tempdir().unwrap();

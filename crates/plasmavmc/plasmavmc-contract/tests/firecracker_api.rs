@@ -1,5 +1,5 @@
-//! The imitation is strict, and what the backend sends is right: its own requests are accepted, every planted
-//! deviation from them is refused.
+//! Checks the Firecracker backend's requests against the mock API: the mock accepts them unchanged and
+//! rejects every invalid mutation of them.
 
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
@@ -14,7 +14,7 @@ use plasmavmc_hypervisor::{DiskSpec, ImageFormat, MachineId, MachineSpec, NetBac
 use serde_json::{Value, json};
 use test_env::wait;
 
-/// One process of the imitation; ended with its owner.
+/// A mock Firecracker process, killed on drop.
 struct Imitation {
     child: Child,
     dir: tempfile::TempDir,
@@ -34,9 +34,11 @@ impl Imitation {
             .spawn()
             .unwrap();
         let this = Self { child, dir };
-        wait::until("it listens", Duration::from_secs(30), || {
-            UnixStream::connect(this.socket())
-        });
+        wait::until(
+            "the API socket accepts connections",
+            Duration::from_secs(30),
+            || UnixStream::connect(this.socket()),
+        );
         this
     }
 
@@ -60,7 +62,7 @@ impl Imitation {
         (status, serde_json::from_str(body).unwrap_or(Value::Null))
     }
 
-    /// Sends all; the first refusal, if there is one.
+    /// Sends the requests in order. Stops at the first rejection and returns its fault message.
     fn play(&self, all: &[Request]) -> Result<(), String> {
         for request in all {
             let body = request.body.as_ref().map_or_else(String::new, Value::to_string);
@@ -82,7 +84,7 @@ impl Drop for Imitation {
     }
 }
 
-/// What the backend sends for a machine with everything.
+/// Returns the requests that the backend sends to boot a machine with a root disk, a seed drive and a NIC.
 fn backend_s_requests(dir: &Path) -> Vec<Request> {
     let spec = MachineSpec {
         id: MachineId::try_from("api-test".to_owned()).unwrap(),
@@ -138,7 +140,7 @@ fn the_backend_s_own_requests_are_accepted_and_the_states_follow() {
         );
         assert_eq!(imitation.send("GET", "/", "").1["state"], state);
     }
-    // Nothing of what comes before the start is taken after it.
+    // Every pre-boot request is rejected once the machine has started.
     for request in &all {
         let refused = imitation.play(std::slice::from_ref(request)).unwrap_err();
         assert_eq!(
@@ -148,7 +150,8 @@ fn the_backend_s_own_requests_are_accepted_and_the_states_follow() {
     }
 }
 
-/// A deviation that somebody might build into the backend, and what the refusal must say.
+/// A test case: its description, a mutation that makes the backend's requests invalid, and text that the
+/// fault message must contain.
 type Deviation = (&'static str, fn(&mut Vec<Request>), &'static str);
 
 fn member(all: &mut [Request], path: &str, name: &str, value: Value) {
@@ -213,37 +216,37 @@ const DEVIATIONS: &[Deviation] = &[
         "not supported after starting",
     ),
     (
-        "unknown member",
+        "unknown machine config field",
         |a| member(a, "/machine-config", "cpus", json!(1)),
         "unknown field `cpus`",
     ),
     (
-        "unknown member of a drive",
+        "unknown drive field",
         |a| member(a, "/drives/root", "format", json!("raw")),
         "unknown field `format`",
     ),
     (
-        "unknown member of a boot",
+        "unknown boot source field",
         |a| member(a, "/boot-source", "cmdline", json!("")),
         "unknown field `cmdline`",
     ),
     (
-        "unknown member of a card",
+        "unknown NIC field",
         |a| member(a, "/network-interfaces/net0", "mac", json!("")),
         "unknown field `mac`",
     ),
     (
-        "unknown member of the log",
+        "unknown logger field",
         |a| member(a, "/logger", "path", json!("")),
         "unknown field `path`",
     ),
     (
-        "unknown member of the noise",
+        "unknown entropy field",
         |a| member(a, "/entropy", "source", json!("")),
         "unknown field `source`",
     ),
     (
-        "unknown member of an action",
+        "unknown action field",
         |a| member(a, "/actions", "force", json!(true)),
         "unknown field `force`",
     ),
@@ -303,7 +306,7 @@ const DEVIATIONS: &[Deviation] = &[
         "initrd file cannot be opened",
     ),
     (
-        "endless arguments",
+        "boot arguments too long",
         |a| member(a, "/boot-source", "boot_args", "x".repeat(4096).into()),
         "command line is invalid",
     ),
@@ -318,7 +321,7 @@ const DEVIATIONS: &[Deviation] = &[
         "invalid combination",
     ),
     (
-        "a disk of unsaid access",
+        "drive without is_read_only",
         |a| drop_member(a, "/drives/root", "is_read_only"),
         "invalid combination",
     ),
@@ -333,12 +336,12 @@ const DEVIATIONS: &[Deviation] = &[
         "does not match the id from the body",
     ),
     (
-        "card with a wrong id",
+        "NIC with a wrong id",
         |a| member(a, "/network-interfaces/net0", "iface_id", json!("x")),
         "does not match",
     ),
     (
-        "two roots",
+        "two root drives",
         |a| {
             member(a, "/drives/root", "is_root_device", json!(true));
             member(a, "/drives/seed", "is_root_device", json!(true))
@@ -351,7 +354,7 @@ const DEVIATIONS: &[Deviation] = &[
         "MAC",
     ),
     (
-        "device of a long name",
+        "host device name too long",
         |a| {
             member(
                 a,
@@ -394,7 +397,11 @@ const DEVIATIONS: &[Deviation] = &[
         },
         "cannot have a body",
     ),
-    ("half of a body", |a| a[0].body = Some(json!("{")), "invalid type"),
+    (
+        "body is not an object",
+        |a| a[0].body = Some(json!("{")),
+        "invalid type",
+    ),
 ];
 
 fn put(path: &'static str, body: Value) -> Request {
@@ -420,7 +427,7 @@ fn every_planted_deviation_is_refused_with_the_reason() {
         let mut all = backend_s_requests(imitation.dir.path());
         plant(&mut all);
         match imitation.play(&all) {
-            Ok(()) => panic!("{what}: it was accepted"),
+            Ok(()) => panic!("{what}: the requests were accepted"),
             Err(message) => assert!(message.contains(expected), "{what}: {message}"),
         }
     }

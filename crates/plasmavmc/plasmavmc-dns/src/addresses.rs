@@ -11,17 +11,15 @@ use crate::names::PREFIX;
 
 const VERSION: u32 = 1;
 
-/// What holds an external address.
+/// The kind of resource that holds an external address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum AddressKind {
-    /// A floating IP.
     FloatingIp,
-    /// A load balancer.
     LoadBalancer,
 }
 
 impl AddressKind {
-    /// The DNS label between the name and the project.
+    /// Returns the DNS label that goes between the resource name and the project.
     #[must_use]
     pub const fn label(self) -> &'static str {
         match self {
@@ -34,9 +32,7 @@ impl AddressKind {
 /// The name of an external address.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AddressName {
-    /// Its project.
     pub project: Name,
-    /// What holds it.
     pub kind: AddressKind,
     /// Name of the floating IP or load balancer.
     pub name: Name,
@@ -49,13 +45,13 @@ struct Value {
 }
 
 impl AddressName {
-    /// The key under which it is published.
+    /// Returns the Chainfire key under which the address is published.
     #[must_use]
     pub fn key(&self) -> String {
         format!("{PREFIX}{}/{}.{}", self.project, self.name, self.kind.label())
     }
 
-    /// Reads a key; `None` if it is not that of an external address.
+    /// Parses a Chainfire key. Returns `None` if it is not the key of an external address.
     #[must_use]
     pub fn from_key(key: &[u8]) -> Option<Self> {
         let (project, rest) = std::str::from_utf8(key)
@@ -71,14 +67,14 @@ impl AddressName {
         })
     }
 
-    /// Its DNS name in the cluster's `domain`.
+    /// Returns the full DNS name within the cluster's `domain`.
     #[must_use]
     pub fn dns_name(&self, domain: &str) -> String {
         format!("{}.{}.{}.{domain}", self.name, self.kind.label(), self.project)
     }
 }
 
-/// The value that publishes `address`.
+/// Encodes `address` as a published value.
 #[must_use]
 pub fn published_value(address: IpAddr) -> Vec<u8> {
     let value = Value {
@@ -88,10 +84,10 @@ pub fn published_value(address: IpAddr) -> Vec<u8> {
     serde_json::to_vec(&value).unwrap_or_default()
 }
 
-/// The address that a value publishes.
+/// Decodes the address from a published value.
 ///
 /// # Errors
-/// When the value is malformed or has a newer format.
+/// Fails if the value is malformed or has a newer format version.
 pub fn published_address(value: &[u8]) -> serde_json::Result<IpAddr> {
     crate::names::check_version(value)?;
     Ok(serde_json::from_slice::<Value>(value)?.address)

@@ -1,11 +1,13 @@
-//! What PlasmaVMC and FlashDNS exchange: the names published in Chainfire, and the header of a guest's relayed query.
-//! `plasmavmc-client` re-exports it. It is a crate of its own so that a change to PlasmaVMC's API does not rebuild FlashDNS.
+//! Formats shared by PlasmaVMC and FlashDNS: the names published in Chainfire, and the header of a guest's
+//! relayed query.
 //!
-//! It does not know how VMs run or how queries are answered.
+//! `plasmavmc-client` re-exports this crate. It is separate so that a change to PlasmaVMC's API does not
+//! rebuild FlashDNS. It does not know how VMs run or how queries are resolved.
 //!
-//! Entry points: [`names`] of VMs, external [`addresses`], [`relay`].
+//! Entry points: [`names`] for VMs, [`addresses`] for external addresses, and [`relay`] for relayed queries.
 //!
-//! Invariants: published values only gain optional fields; [`names::PublishedName::key`] and [`names::parse`] agree.
+//! Invariants: published values only gain optional fields, and [`names::parse`] accepts every key that
+//! [`names::PublishedName::key`] produces.
 
 pub mod addresses;
 pub mod names;

@@ -1,18 +1,18 @@
 //! The names of running VMs as PlasmaVMC publishes them in Chainfire.
 //!
-//! One key per running VM, `/plasmavmc/v1/names/PROJECT/NAME`, with a JSON value. It is written in the
-//! transaction that accepts "running" and deleted in the one that accepts anything else, so whoever
-//! watches [`PREFIX`] knows exactly the VMs that can answer.
+//! Each running VM has one key, `/plasmavmc/v1/names/PROJECT/NAME`, with a JSON value. The key is written in
+//! the transaction that records the VM as running, and deleted in the transaction that records any other
+//! state. A watcher of [`PREFIX`] therefore sees exactly the running VMs.
 
 use std::net::IpAddr;
 
 use hearth_types::{Name, VmId};
 use serde::{Deserialize, Serialize};
 
-/// All published names lie below this key prefix.
+/// Key prefix of all published names.
 pub const PREFIX: &str = "/plasmavmc/v1/names/";
 
-/// Time to live that PlasmaVMC gives a VM's records, in seconds: short, since an address moves with a VM.
+/// TTL of a VM's DNS records, in seconds. It is short because the address can change when the VM moves.
 pub const DEFAULT_TTL_S: u32 = 30;
 
 /// A running VM's name and addresses.
@@ -22,42 +22,42 @@ pub struct PublishedName {
     pub project: Name,
     /// Name of the VM: the first label of the DNS name.
     pub name: Name,
-    /// The VM itself. A name that is given to another VM later has another id here.
+    /// Id of the VM. It differs if the name is later reused for another VM.
     pub vm: VmId,
-    /// Addresses the VM answers on; at least one.
+    /// The VM's addresses; never empty.
     pub addresses: Vec<IpAddr>,
-    /// Time to live for its records, in seconds.
+    /// TTL of the DNS records, in seconds.
     pub ttl_s: u32,
-    /// Number of the project's network that it is in: its addresses mean something there only. 0: the network that all
-    /// projects share.
+    /// Number of the VM's private network, or 0 for the network that all projects share. The addresses are
+    /// meaningful only within that network.
     #[serde(default, skip_serializing_if = "is_shared")]
     pub network: u16,
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde wants it so")]
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde requires this signature")]
 fn is_shared(network: &u16) -> bool {
     *network == 0
 }
 
-/// The addresses of a running VM's secondary NIC. In that NIC's network, the VM's name stands for these.
+/// The addresses of a running VM's secondary NIC. Within that NIC's network, the VM's name resolves to these
+/// addresses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct PublishedNic {
-    /// Number of its private network; 0 for the shared one.
+    /// Number of the NIC's private network, or 0 for the shared network.
     pub network: u16,
-    /// Its addresses.
     pub addresses: Vec<IpAddr>,
 }
 
 impl PublishedNic {
-    /// A NIC with these addresses.
     #[must_use]
     pub const fn new(network: u16, addresses: Vec<IpAddr>) -> Self {
         Self { network, addresses }
     }
 }
 
-/// The secondary NICs in a published value. Readers that do not know them serve only the primary NIC.
+/// Returns the secondary NICs in a published value. Older readers ignore this field and serve only the
+/// primary NIC.
 #[must_use]
 pub fn secondary_nics(value: &[u8]) -> Vec<PublishedNic> {
     #[derive(Deserialize)]
@@ -67,28 +67,22 @@ pub fn secondary_nics(value: &[u8]) -> Vec<PublishedNic> {
     serde_json::from_slice::<Fields>(value).map_or_else(|_| Vec::new(), |fields| fields.nics)
 }
 
-/// Why a key or value below [`PREFIX`] could not be read.
+/// Errors from parsing a key or value under [`PREFIX`].
 #[derive(Debug, thiserror::Error)]
 pub enum NameError {
     /// The key is not `PREFIX` + project + `/` + name.
     #[error("key `{key}` is not `{PREFIX}PROJECT/NAME`")]
-    Key {
-        /// The key as it was found.
-        key: String,
-    },
+    Key { key: String },
     /// The value is not the JSON of a [`PublishedName`].
     #[error("value of `{key}` is not a published name")]
     Value {
-        /// The key whose value it is.
         key: String,
-        /// What JSON had to say.
         #[source]
         source: serde_json::Error,
     },
     /// Key and value name different VMs.
     #[error("key `{key}` holds the name `{name}.{project}` of another VM")]
     Mismatch {
-        /// The key as it was found.
         key: String,
         /// VM name in the value.
         name: Name,
@@ -98,24 +92,24 @@ pub enum NameError {
 }
 
 impl PublishedName {
-    /// The key under which this name is published.
+    /// Returns the key under which this name is published.
     #[must_use]
     pub fn key(&self) -> String {
         key(&self.project, &self.name)
     }
 
-    /// The value to store, JSON.
+    /// Returns the JSON value to store.
     ///
     /// # Errors
-    /// Never in practice: every field has a JSON form.
+    /// Does not fail in practice, because every field can be serialized.
     pub fn value(&self) -> Result<Vec<u8>, serde_json::Error> {
         serde_json::to_vec(self)
     }
 
-    /// [`Self::value`] with secondary NICs.
+    /// Returns the JSON value like [`Self::value`], with the secondary NICs added.
     ///
     /// # Errors
-    /// Never in practice: every field has a JSON form.
+    /// Does not fail in practice, because every field can be serialized.
     pub fn value_with(&self, nics: &[PublishedNic]) -> Result<Vec<u8>, serde_json::Error> {
         if nics.is_empty() {
             return self.value();
@@ -126,16 +120,17 @@ impl PublishedName {
     }
 }
 
-/// The key under which the VM `name` of `project` is published.
+/// Returns the key under which the VM `name` of `project` is published.
 #[must_use]
 pub fn key(project: &Name, name: &Name) -> String {
     format!("{PREFIX}{project}/{name}")
 }
 
-/// Project and VM name of a key below [`PREFIX`]; enough to handle a deletion, which has no value.
+/// Parses a key under [`PREFIX`] into the project and VM name. This is enough to handle a delete event, which
+/// has no value.
 ///
 /// # Errors
-/// [`NameError::Key`] when the key has another form.
+/// Returns [`NameError::Key`] if the key is malformed.
 pub fn parse_key(key: &[u8]) -> Result<(Name, Name), NameError> {
     let text = String::from_utf8_lossy(key);
     let malformed = || NameError::Key {
@@ -149,7 +144,7 @@ pub fn parse_key(key: &[u8]) -> Result<(Name, Name), NameError> {
     ))
 }
 
-/// Version 1 leaves the field `version` out.
+/// Rejects values with a format version above 1. A value without a `version` field is version 1.
 pub(crate) fn check_version(value: &[u8]) -> serde_json::Result<()> {
     #[derive(Deserialize)]
     struct Versioned {
@@ -163,10 +158,10 @@ pub(crate) fn check_version(value: &[u8]) -> serde_json::Result<()> {
     }
 }
 
-/// Reads one published name back; the key must belong to the value.
+/// Parses a published name from its key and value.
 ///
 /// # Errors
-/// [`NameError`] when key or value is malformed or they do not belong together.
+/// Fails if the key or value is malformed, or if they name different VMs.
 pub fn parse(key: &[u8], value: &[u8]) -> Result<PublishedName, NameError> {
     let (project, name) = parse_key(key)?;
     let text = || String::from_utf8_lossy(key).into_owned();

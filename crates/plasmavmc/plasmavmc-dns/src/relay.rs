@@ -1,11 +1,11 @@
-//! What a node says of the guest whose questions it passes on to the name server: a PROXY header, version 2
-//! (<https://www.haproxy.org/download/3.0/doc/proxy-protocol.txt>), in front of each datagram and at the start of each
-//! connection.
+//! The header with which a node identifies the guest whose DNS query it relays to the name server. It is a
+//! version 2 PROXY protocol header (<https://www.haproxy.org/download/3.0/doc/proxy-protocol.txt>), sent
+//! before each datagram and at the start of each connection.
 //!
 //! ```text
 //!   signature | version and command | family | length | addresses and ports | 0xE0, length, network u16, project's name
 //! ```
-//! What the guest itself has sent stands behind the header, so no guest can say that it is another one.
+//! The guest's own bytes always follow the node's header, so a guest cannot impersonate another guest.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
@@ -15,47 +15,47 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 
 const SIGNATURE: [u8; 12] = *b"\r\n\r\n\0\r\nQUIT\n";
-/// Version 2, a connection made for somebody else.
+/// Version 2, command PROXY: the connection is relayed on behalf of a client.
 const PROXY: u8 = 0x21;
-/// Version 2, a proxy's own message, such as a health check.
+/// Version 2, command LOCAL: the proxy's own message, such as a health check.
 const LOCAL: u8 = 0x20;
 const TCP_OVER_IPV6: u8 = 0x21;
 const UDP_OVER_IPV6: u8 = 0x22;
 const TCP_OVER_IPV4: u8 = 0x11;
 const UDP_OVER_IPV4: u8 = 0x12;
-/// Type of our own value, one of those that are free for use.
+/// Type of the TLV that carries the guest's network and project. It is in the range reserved for custom use.
 const GUEST: u8 = 0xe0;
-/// Signature, version, family and length.
+/// Size of the signature, version and command, family and length fields.
 const FIXED: usize = 16;
-/// The limit on a header's addresses, ports and values.
+/// Maximum size of the variable part of a header: addresses, ports and TLVs.
 const MAX_REST: usize = 512;
 
-/// A guest that asks by its node.
+/// The guest that sent a relayed query, as identified by its node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Origin {
-    /// Its project; `None`: the node does not know.
+    /// The guest's project, or `None` if the node does not know it.
     pub project: Option<Name>,
-    /// Number of its project's network; 0: the one that all projects share.
+    /// Number of the guest's private network, or 0 for the network that all projects share.
     pub network: u16,
-    /// Its address in that network, and its port.
+    /// The guest's source address in that network, and its source port.
     pub guest: SocketAddrV4,
-    /// The address that it asked.
+    /// The address that the guest sent the query to.
     pub gateway: Ipv4Addr,
 }
 
-/// Why the start of a message is no header, although it begins like one.
+/// Errors from parsing a PROXY header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HeaderError {
-    /// More has to come first.
+    /// The header is incomplete; more bytes are needed.
     #[error("the PROXY header is cut short")]
     Short,
-    /// It is not one that a node makes.
+    /// The header is malformed or not of the expected kind.
     #[error("the PROXY header is not that of a node")]
     Foreign,
 }
 
 impl Origin {
-    /// The header of a datagram, or of a connection.
+    /// Encodes the header for a TCP connection if `is_connection` is true, otherwise for a UDP datagram.
     #[must_use]
     pub fn header(&self, is_connection: bool) -> Vec<u8> {
         let name = self.project.as_ref().map_or("", Name::as_str);
@@ -65,7 +65,7 @@ impl Origin {
         rest.extend(self.guest.port().to_be_bytes());
         rest.extend(53_u16.to_be_bytes());
         rest.push(GUEST);
-        // A name has at most 63 letters.
+        // A name is at most 63 bytes long, so the length always fits.
         rest.extend(u16::try_from(2 + name.len()).unwrap_or(u16::MAX).to_be_bytes());
         rest.extend(self.network.to_be_bytes());
         rest.extend(name.as_bytes());
@@ -83,10 +83,11 @@ impl Origin {
         header
     }
 
-    /// Reads the header that `bytes` begin with, and its length; `None`: there is none.
+    /// Parses the header at the start of `bytes` and returns the origin and the header's length. Returns
+    /// `None` if `bytes` does not start with the PROXY signature.
     ///
     /// # Errors
-    /// [`HeaderError`].
+    /// Fails if the header is incomplete or is not a node's guest header.
     pub fn read(bytes: &[u8]) -> Result<Option<(Self, usize)>, HeaderError> {
         let Some((command, family, rest)) = split_header(bytes)? else {
             return Ok(None);
@@ -98,6 +99,7 @@ impl Origin {
         Ok(Some((origin, FIXED + rest.len())))
     }
 
+    /// Parses the IPv4 address block and the guest TLV, which must be the only TLV.
     fn read_rest(rest: &[u8]) -> Option<Self> {
         let (address, rest) = rest.split_first_chunk::<4>()?;
         let (gateway, rest) = rest.split_first_chunk::<4>()?;
@@ -122,7 +124,7 @@ impl Origin {
     }
 }
 
-/// A header's command, address family and remaining bytes.
+/// A header's command, address family and payload.
 type Parts<'a> = (u8, u8, &'a [u8]);
 
 fn split_header(bytes: &[u8]) -> Result<Option<Parts<'_>>, HeaderError> {
@@ -142,11 +144,11 @@ fn split_header(bytes: &[u8]) -> Result<Option<Parts<'_>>, HeaderError> {
     )))
 }
 
-/// Reads a standard proxy's header: the client's address and the header's length. The proxy's own messages have the unspecified
-/// address.
+/// Parses a standard proxy's header and returns the client's address and the header's length. For the proxy's
+/// own messages (command LOCAL), the address is the unspecified address.
 ///
 /// # Errors
-/// [`HeaderError`].
+/// Fails if the header is missing, incomplete or malformed.
 pub fn read_proxied(bytes: &[u8]) -> Result<(IpAddr, usize), HeaderError> {
     let (command, family, rest) = split_header(bytes)?.ok_or(HeaderError::Foreign)?;
     let client = match (command, family, rest.len()) {
@@ -165,18 +167,19 @@ pub fn read_proxied(bytes: &[u8]) -> Result<(IpAddr, usize), HeaderError> {
     ))
 }
 
-/// Sends a header and a query to the name server at a loopback address and returns its response. Over TCP, query and response
-/// include their length prefix. The caller sets the timeout.
+/// Sends `message`, a header followed by a query, to the name server at a loopback address and returns the
+/// response. Over TCP, the query and the response include their length prefix. The caller must apply a
+/// timeout.
 ///
 /// # Errors
-/// If the server is not listening or closes the connection.
+/// Fails if the server is not listening or closes the connection.
 pub async fn exchange(server: SocketAddr, message: &[u8], tcp: bool) -> io::Result<Vec<u8>> {
     if tcp {
         let mut stream = TcpStream::connect(server).await?;
         stream.write_all(message).await?;
         return read_frame(&mut stream).await;
     }
-    // A new socket for each query: its random port makes responses hard to forge.
+    // Use a new socket for each query, because its random port makes responses hard to forge.
     let socket = UdpSocket::bind((server.ip(), 0)).await?;
     socket.connect(server).await?;
     socket.send(message).await?;
@@ -189,7 +192,7 @@ pub async fn exchange(server: SocketAddr, message: &[u8], tcp: bool) -> io::Resu
 /// Reads one DNS message from a TCP stream, including its length prefix.
 ///
 /// # Errors
-/// If the stream ends first.
+/// Fails if the stream ends before the message is complete.
 pub async fn read_frame(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
     let length = stream.read_u16().await?;
     let mut message = vec![0; length.into()];

@@ -10,17 +10,17 @@ use serde::{Deserialize, Serialize};
 
 use crate::images::ImageLimits;
 
-/// The whole file.
+/// The top level of the configuration file.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
-    /// Name, data folder, log level.
+    /// Service name, data directory and log level.
     pub service: ServiceConfig,
-    /// Our certificate.
+    /// The server's TLS certificate.
     pub tls: TlsConfig,
-    /// Where Chainfire is.
+    /// How to connect to Chainfire.
     pub chainfire_client: chainfire_client::ClientConfig,
-    /// PlasmaVMC's own.
+    /// Settings specific to PlasmaVMC.
     pub plasmavmc: PlasmaConfig,
 }
 
@@ -28,11 +28,11 @@ pub struct Config {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PlasmaConfig {
-    /// Address of the one HTTPS port: REST for people, gRPC for agents.
+    /// Address of the single HTTPS port, which serves REST to users and gRPC to agents.
     pub listen: SocketAddr,
-    /// The cluster's domain: VMs are `NAME.PROJECT.DOMAIN`.
+    /// The cluster's domain. A VM's DNS name is `NAME.PROJECT.DOMAIN`.
     pub domain: String,
-    /// Pool of guests' addresses on nodes with routed networks.
+    /// Address pool for guests on nodes with routed networks.
     pub routed_network: Network,
     /// IPv6 /64 of the shared routed network. Without it, new VMs in that network have only IPv4.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -41,7 +41,8 @@ pub struct PlasmaConfig {
     pub user_network: Network,
     /// Aegis's public URL, the issuer of tokens.
     pub aegis_url: String,
-    /// Loopback address of the FlashDNS server on this host, for the guests of nodes that have none.
+    /// Loopback address of the FlashDNS server on this host. It resolves queries for guests on nodes without
+    /// a FlashDNS server.
     #[serde(default = "default_resolver")]
     pub resolver: SocketAddr,
     /// CPU overcommit: the vCPUs that can be allocated, as a percentage of a node's CPUs.
@@ -59,19 +60,20 @@ pub struct PlasmaConfig {
     /// Whether VMs are spread over nodes or packed onto few.
     #[serde(default)]
     pub placement: Weigher,
-    /// CPU model of new VMs that name none, such as `baseline`. Default: `host`.
+    /// CPU model for new VMs that do not specify one, such as `baseline`. Default: `host`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub default_cpu_model: Option<String>,
-    /// Largest image file, in bytes: as uploaded, and without its holes after unpacking and after conversion.
+    /// Maximum size of an image file, in bytes. It applies to the upload, and to the file's allocated size
+    /// after unpacking and after conversion.
     #[serde(default = "default_max_image_bytes")]
     pub max_image_bytes: u64,
-    /// Largest disk of an image, in bytes.
+    /// Maximum virtual disk size of an image, in bytes.
     #[serde(default = "default_max_image_disk_bytes")]
     pub max_image_disk_bytes: u64,
-    /// Most bytes that the private images of one project may take together, unless a quota sets `image_bytes`.
+    /// Maximum total size of one project's private images, in bytes, unless a quota sets `image_bytes`.
     #[serde(default = "default_max_project_image_bytes")]
     pub max_project_image_bytes: u64,
-    /// Most user data of a VM, in bytes: 32 to 256 KiB. Default: 64 KiB.
+    /// Maximum size of a VM's user data, in bytes: 32 to 256 KiB. Default: 64 KiB.
     #[serde(
         default,
         deserialize_with = "user_data_limit",
@@ -90,11 +92,12 @@ pub struct PlasmaConfig {
     /// Seconds after which an unfinished operation is marked as failed. The change itself is still retried.
     #[serde(default = "default_operation_limit_s")]
     pub operation_limit_s: u64,
-    /// Seconds for which deleted VMs and volumes, and overwritten disks, stay in the trash. 0 destroys them at once.
+    /// Seconds for which deleted VMs and volumes, and overwritten disks, stay in the trash. 0 destroys them
+    /// immediately.
     #[serde(default = "default_trash_retention_s")]
     pub trash_retention_s: u64,
-    /// File with 32 random bytes, the same on every server, from which the key that encrypts the secrets of backup targets
-    /// is derived. Without it no target can be added.
+    /// File with 32 random bytes, identical on every server. The key that encrypts the secrets of backup
+    /// targets is derived from it. Without this file, no target can be added.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub seal_key_file: Option<PathBuf>,
 }
@@ -171,7 +174,7 @@ impl PlasmaConfig {
         i64::try_from(self.trash_retention_s.saturating_mul(1000)).unwrap_or(i64::MAX)
     }
 
-    /// The id of a new trash item for a deletion; `None` if the data is to be destroyed.
+    /// Returns a new trash item id for a deletion, or `None` if the data must be destroyed instead.
     pub fn trash_item(&self, purge: bool) -> Option<uuid::Uuid> {
         (!purge && self.trash_retention_s > 0).then(uuid::Uuid::now_v7)
     }

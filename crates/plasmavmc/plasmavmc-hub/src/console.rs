@@ -1,9 +1,9 @@
-//! Consoles: a person's WebSocket on one side, a stream that the agent opens on the other.
+//! Console proxying between a user's WebSocket and a gRPC stream that the agent opens.
 //!
 //! ```text
-//! person ──GET console──> hub ──OpenConsole(id)──> agent
-//!                          ^ <──ConsoleAttach(id)──┘         within ANSWER_TIMEOUT, by the same node
-//!                          └── bytes both ways, at most QUEUE chunks waiting in each
+//! client ──GET console──> hub ──OpenConsole(id)──> agent
+//!                          ^ <──ConsoleAttach(id)──┘         within RESPONSE_TIMEOUT, from the same node
+//!                          └── bytes both ways, at most CONSOLE_QUEUE_CAPACITY chunks queued for the agent
 //! ```
 
 use std::time::Duration;
@@ -23,13 +23,13 @@ use tonic::{Status, Streaming};
 use crate::metrics::Metrics;
 use crate::{ANSWER_TIMEOUT, Forget, Hub, lock};
 
-/// Chunks waiting for an agent.
+/// Maximum number of console chunks queued for an agent.
 pub(super) const QUEUE: usize = 32;
-/// How long the close frame waits for a client that is not reading.
+/// How long to wait when sending the close frame to a client that is not reading.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
 const REVOKED_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A console that waits for its agent.
+/// A console request that is waiting for the agent to open its stream.
 pub(super) struct Waiting {
     node: Name,
     peer: oneshot::Sender<ConsolePeer>,
@@ -38,16 +38,16 @@ pub(super) struct Waiting {
 /// The agent's end of a console.
 pub struct ConsolePeer {
     id: String,
-    /// What came with the chunk that named the console.
+    /// Data from the first chunk, which also carried the console id.
     first: Bytes,
-    /// Why the agent could not open it.
+    /// The agent's error, if it could not open the console.
     refused: Option<String>,
     from_agent: Streaming<ConsoleChunk>,
     to_agent: mpsc::Sender<Result<ConsoleChunk, Status>>,
 }
 
 impl Hub {
-    /// The server on another machine that a node's agent is connected to, when it is not this one.
+    /// Returns the address of the server that the node's agent is connected to, if that is not this server.
     pub async fn elsewhere(&self, node: &Name) -> Result<Option<std::net::SocketAddr>, ApiError> {
         if self.connected(node).is_ok() {
             return Ok(None);
@@ -60,7 +60,7 @@ impl Hub {
             .filter(|there| Some(*there) != self.0.reach.address))
     }
 
-    /// Has a VM's agent open its serial console, or something else in its place.
+    /// Asks a VM's agent to open its serial console, or the given `tunnel` instead.
     pub async fn open_console(&self, vm: &VmRecord, tunnel: Option<Tunnel>) -> Result<ConsolePeer, ApiError> {
         let node = &vm.placed.node;
         let id = uuid::Uuid::now_v7().to_string();
@@ -108,7 +108,7 @@ impl Hub {
     }
 }
 
-/// Takes an agent's stream and hands it to whoever waits for it.
+/// Accepts an agent's console stream and passes it to the pending [`Hub::open_console`] call.
 pub(super) async fn attach(
     hub: &Hub,
     node: &Name,
@@ -116,7 +116,7 @@ pub(super) async fn attach(
     to_agent: mpsc::Sender<Result<ConsoleChunk, Status>>,
 ) {
     let refuse = |status: Status| {
-        // The queue is empty: nothing was sent yet.
+        // The queue cannot be full, because nothing has been sent yet.
         let _ = to_agent.try_send(Err(status));
     };
     let first = tokio::select! {
@@ -131,6 +131,7 @@ pub(super) async fn attach(
     };
     let waiting = {
         let mut consoles = lock(&hub.0.consoles);
+        // Only the node that was asked to open this console may attach to it.
         let meant = consoles
             .get(&chunk.console_id)
             .is_some_and(|waiting| waiting.node == *node);
@@ -157,15 +158,16 @@ pub(super) async fn attach(
     }
 }
 
-/// Why a console ended, as the person sees it.
+/// Why a console session ended. It determines the WebSocket close code.
 enum End {
     Normal,
     Broken(String),
     Revoked(String),
 }
 
-/// Carries bytes both ways until either side ends, or `revoked` says why the person may no longer use it.
-/// `sent` sees what is sent to the client. Returns why it broke off, if it did.
+/// Proxies bytes in both directions until either side closes or `revoked` completes with the reason why the
+/// user lost access. `sent` is called with all data sent to the client. Returns the error message if the
+/// session did not end normally.
 pub async fn carry(
     socket: WebSocket,
     peer: ConsolePeer,
@@ -244,12 +246,12 @@ pub async fn carry(
         code,
         reason: shorten(reason.clone().unwrap_or_default()).into(),
     })));
-    // The client may be gone already.
+    // Ignore the result, because the client may already have disconnected.
     let _ = tokio::time::timeout(limit, close).await;
     reason
 }
 
-/// A close frame carries at most 123 bytes of reason (RFC 6455 section 5.5).
+/// Truncates a close reason, because a close frame can carry at most 123 bytes of it (RFC 6455, section 5.5).
 fn shorten(mut text: String) -> String {
     let mut end = text.len().min(120);
     while !text.is_char_boundary(end) {

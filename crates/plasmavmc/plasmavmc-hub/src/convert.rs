@@ -1,4 +1,4 @@
-//! The agent's protocol to records and back.
+//! Conversions between agent protocol messages and stored records.
 
 use std::collections::BTreeMap;
 
@@ -19,17 +19,17 @@ use crate::config::PlasmaConfig;
 use crate::firewall::groups_of;
 use crate::ports;
 
-/// Most NUMA cells of a node that are kept.
+/// Maximum number of NUMA cells stored per node.
 const MAX_CELLS: usize = 64;
-/// Most features of an agent that are kept.
+/// Maximum number of features, hypervisors or pools stored per node.
 const MAX_FEATURES: usize = 64;
-/// Most images of a node that are kept.
+/// Maximum number of cached images stored per node.
 const MAX_IMAGES: usize = 256;
 
-/// Most volumes in the report of a VM.
+/// Maximum number of volumes accepted in one VM report.
 const MAX_VOLUMES_SEEN: usize = 64;
 
-/// Why what an agent says cannot be used.
+/// Errors from converting an agent's report.
 #[derive(Debug, thiserror::Error)]
 pub enum Unusable {
     #[error("unknown network mode")]
@@ -132,7 +132,7 @@ pub(crate) fn observed_record(seen: &agent::Observed, reporter: &str) -> Result<
     })
 }
 
-/// What a node is told of a VM that it has, or that is on its way to it.
+/// Builds the assignment for a VM that is placed on `node` or is migrating to it.
 pub(crate) fn assignment(vm: &VmRecord, node: &Name, config: &PlasmaConfig) -> Assignment {
     let moving = vm.migration.as_ref();
     let arriving = moving.filter(|moving| moving.to == *node);
@@ -180,7 +180,7 @@ pub(crate) fn assignment(vm: &VmRecord, node: &Name, config: &PlasmaConfig) -> A
     }
 }
 
-/// What a node is told of an incarnation that is not its own any more.
+/// Builds the assignment that makes a node delete its stale incarnation of a VM that it no longer owns.
 pub(crate) fn removal(vm: VmId, epoch: u64, evicted: &EvictedRecord) -> Assignment {
     Assignment {
         vm_id: vm.to_string(),
@@ -203,7 +203,7 @@ pub(crate) fn removal(vm: VmId, epoch: u64, evicted: &EvictedRecord) -> Assignme
     }
 }
 
-/// What a node says of a migration.
+/// Converts an agent's migration progress message.
 pub(crate) fn migration_report(passage: &agent::Passage) -> PassageReport {
     PassageReport {
         epoch: passage.epoch,
@@ -219,11 +219,13 @@ pub(crate) fn migration_report(passage: &agent::Passage) -> PassageReport {
 
 /// Splits assignments so that no part is much larger than `max_bytes`.
 pub(crate) fn in_parts(assignments: Vec<Assignment>, max_bytes: usize) -> Vec<Vec<Assignment>> {
-    /// What everything but keys and user data takes at most: names are 63 bytes long.
+    /// Upper bound on the encoded size of all fields except SSH keys, user data, snapshots and secondary
+    /// NICs. Names are at most 63 bytes long.
     const SMALL_FIELDS: usize = 4096;
     const SNAPSHOT: usize = 512;
     const NIC: usize = 2048;
     let mut parts: Vec<Vec<Assignment>> = Vec::new();
+    // Start above the limit, so that the first assignment opens a new part.
     let mut bytes: usize = usize::MAX;
     for assignment in assignments {
         let variable = assignment.spec.as_ref().map_or(0, |spec| {
@@ -251,9 +253,10 @@ pub(crate) fn in_parts(assignments: Vec<Assignment>, max_bytes: usize) -> Vec<Ve
     parts
 }
 
-/// Splits what is said of security groups so that no part is much larger than `max_bytes`.
+/// Splits a firewall update so that no part is much larger than `max_bytes`. Every part except the last has
+/// `more` set.
 pub(crate) fn firewall_parts(all: agent::Firewall, max_bytes: usize) -> Vec<agent::Firewall> {
-    /// What they take at most, ids included.
+    /// Upper bounds on the encoded sizes, including ids.
     const GROUP: usize = 128;
     const MEMBER: usize = 41;
     const RULE: usize = 160;
@@ -368,7 +371,7 @@ fn volume_of_vm(volume: &VmVolume) -> agent::Volume {
     }
 }
 
-/// What a keeper has to do.
+/// Builds the task for the node that manages a volume.
 pub fn volume_task(record: &VolumeRecord) -> agent::VolumeTask {
     agent::VolumeTask {
         volume: Some(agent::Volume {
@@ -380,7 +383,7 @@ pub fn volume_task(record: &VolumeRecord) -> agent::VolumeTask {
     }
 }
 
-/// What a keeper says.
+/// Converts a node's result for a volume task.
 pub(crate) fn keeper_report(result: &agent::VolumeWorkResult) -> KeeperReport {
     KeeperReport {
         epoch: result.epoch,
@@ -395,7 +398,7 @@ pub(crate) fn keeper_report(result: &agent::VolumeWorkResult) -> KeeperReport {
     }
 }
 
-/// What the report of a VM says of its volumes.
+/// Extracts the volume states from a VM report. A truncated list is marked as not `known`.
 pub(crate) fn volumes_seen(seen: &agent::Observed) -> VolumesSeen {
     let listed = seen.volumes.iter().take(MAX_VOLUMES_SEEN).filter_map(|volume| {
         let listed = Listed {

@@ -1,4 +1,4 @@
-//! The gRPC service at which agents report their trash and announce shutdowns.
+//! The gRPC service through which agents report their trash and announce shutdowns.
 
 use hearth_service::error::ApiError;
 use plasmavmc_client::agent::node_disks_server::NodeDisks;

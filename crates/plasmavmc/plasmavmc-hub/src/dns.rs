@@ -1,4 +1,4 @@
-//! Relays the DNS queries of guests on nodes without a FlashDNS server to the one on this host.
+//! Relays DNS queries from guests on nodes without a FlashDNS server to the FlashDNS server on this host.
 
 use std::time::Duration;
 

@@ -1,7 +1,8 @@
-//! The picture of who may speak with whom, kept by watch: which addresses are in which security group, and what the groups
-//! allow. The sessions of agents tell each node what matters to its VMs.
+//! Cache of security group rules and member addresses, kept current by a Chainfire watch. Each agent session
+//! uses it to send its node the groups that the node's VMs need.
 //!
-//! It may be behind, by as much as a watch takes: then a VM that was just created is not yet known to its friends.
+//! The cache lags by the watch latency. During that time, rules that refer to a group do not yet match a
+//! newly created member.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -19,22 +20,24 @@ use plasmavmc_store::security::untouched_default;
 use plasmavmc_store::{StoreError, decode, keys};
 use tokio::sync::{Notify, watch};
 
-/// Every announcement wakes every session, so the next one waits this long for each session, and at most the second.
+/// Every announcement wakes all sessions, so announcements are rate-limited: the pause after each is this
+/// long per session, up to `MAX_PAUSE`.
 const PAUSE_PER_SESSION: Duration = Duration::from_millis(2);
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 
-/// A security group, as the agents know it: `PROJECT_ID/NAME`.
+/// A security group's id in the agent protocol: `PROJECT_ID/NAME`.
 pub type GroupId = String;
 
-/// The groups that a node was told of, each with the number of the change that it was told in.
+/// The groups that were sent to a node, each with the version that was sent.
 pub type Told = BTreeMap<GroupId, u64>;
 
-/// The picture. Clones share it.
+/// Cache of all security groups and their members. Clones share the same state.
 #[derive(Clone, Debug)]
 pub struct FirewallCache {
     inner: Arc<Mutex<Inner>>,
-    /// Number of the last change; 0: nothing is known yet.
+    /// The last announced version; 0 until the cache has been loaded.
     changes: watch::Sender<u64>,
+    /// Wakes the announcer task when there are changes that it has not announced yet.
     unannounced: Arc<Notify>,
     routed: Network,
     routed6: Option<Subnet6>,
@@ -43,13 +46,15 @@ pub struct FirewallCache {
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// By the claim's key: projects may have the same addresses.
+    /// Keyed by the claim's Chainfire key rather than by address, because projects may use the same
+    /// addresses.
     claims: BTreeMap<Vec<u8>, Membership>,
     groups: BTreeMap<GroupId, Entry>,
+    /// Incremented by every reload and every batch of watch events.
     change: u64,
 }
 
-/// The addresses of a claim, and the groups that they are in.
+/// The addresses of an address claim, and the groups that they belong to.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Membership {
     addresses: Vec<IpAddr>,
@@ -58,10 +63,10 @@ struct Membership {
 
 #[derive(Debug, Default)]
 struct Entry {
-    /// `None`: there is no record of it.
+    /// `None` if the group has no record.
     rules: Option<BTreeSet<SecurityRule>>,
     members: BTreeSet<IpAddr>,
-    /// Number of the change that it is of.
+    /// The cache version at which this group last changed.
     change: u64,
 }
 
@@ -69,7 +74,7 @@ fn id(project: ProjectId, name: &str) -> GroupId {
     format!("{project}/{name}")
 }
 
-/// The groups of a VM or of its address.
+/// Returns the ids of `groups`. An empty set means the project's default group.
 pub fn ids(project: ProjectId, groups: &BTreeSet<Name>) -> Vec<GroupId> {
     if groups.is_empty() {
         return vec![id(project, DEFAULT_GROUP)];
@@ -77,7 +82,7 @@ pub fn ids(project: ProjectId, groups: &BTreeSet<Name>) -> Vec<GroupId> {
     groups.iter().map(|name| id(project, name.as_str())).collect()
 }
 
-/// The groups of a VM, as its agent is told.
+/// Returns the ids of a VM's security groups.
 pub(crate) fn groups_of(vm: &VmRecord) -> Vec<GroupId> {
     ids(vm.project_id, &vm.security_groups)
 }
@@ -89,14 +94,14 @@ fn readable<T: Record>(kv: &KeyValue) -> Option<T> {
         .map(|stored| stored.value)
 }
 
-/// The group that a key is of.
+/// Returns the group id if `key` is the key of a security group record.
 fn group_of(key: &[u8]) -> Option<GroupId> {
     let rest = key.strip_prefix(keys::SECURITY_GROUPS.as_bytes())?;
     String::from_utf8(rest.to_vec()).ok()
 }
 
 impl Inner {
-    /// The group, changed by what is happening now.
+    /// Returns a group's entry, creating it if needed, and marks it as changed in the current version.
     fn entry(&mut self, group: &GroupId) -> &mut Entry {
         let entry = self.groups.entry(group.clone()).or_default();
         entry.change = self.change;
@@ -105,7 +110,7 @@ impl Inner {
 
     fn put(&mut self, kv: &KeyValue) {
         if let Some(group) = group_of(&kv.key) {
-            // One that cannot be read allows nothing.
+            // Fail closed: a group whose record cannot be decoded allows nothing.
             let rules = readable::<SecurityGroupRecord>(kv).map(|record| record.rules);
             self.entry(&group).rules = Some(rules.unwrap_or_default());
         } else if let Some(address) = keys::last::<Ipv4Addr>(&kv.key) {
@@ -158,7 +163,7 @@ impl Inner {
         }
     }
 
-    /// What a group allows. The default group does so without a record.
+    /// Returns a group's rules. The default group has built-in rules as long as it has no record.
     fn rules(&self, group: &GroupId) -> BTreeSet<SecurityRule> {
         let known = self.groups.get(group).and_then(|entry| entry.rules.clone());
         let default = || {
@@ -191,12 +196,13 @@ impl FirewallCache {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Says when something changes.
+    /// Returns a receiver that is notified of each announced version.
     pub fn subscribe(&self) -> watch::Receiver<u64> {
         self.changes.subscribe()
     }
 
-    /// The task that tells the sessions of changes: the first at once, a burst of them together.
+    /// Returns the task that notifies sessions of changes. The first change is announced immediately, and
+    /// later changes in a burst are coalesced.
     pub fn announcer(&self) -> BackgroundTask {
         BackgroundTask::new("firewall announcements", self.clone(), |cache| {
             Box::pin(cache.announce())
@@ -212,7 +218,10 @@ impl FirewallCache {
         Ok(Next::Again)
     }
 
-    /// What has changed, for VMs in the groups `used`, since `told`, which is brought up to date. `None`: nothing.
+    /// Returns the update for a node whose VMs are in the groups `used`, or `None` if the node is up to date.
+    ///
+    /// The node needs those groups and every group that their rules refer to. `told` holds the versions that
+    /// the node already has, and is updated to match.
     pub fn news(&self, used: &BTreeSet<GroupId>, told: &mut Told) -> Option<agent::Firewall> {
         let inner = self.lock();
         let mut wanted = Told::new();
@@ -247,6 +256,7 @@ impl FirewallCache {
         })
     }
 
+    /// Converts a cached group to its agent protocol message.
     fn shown(&self, inner: &Inner, group: &GroupId) -> agent::SecurityGroup {
         let rules = inner.rules(group);
         let side = |direction| {
@@ -258,7 +268,7 @@ impl FirewallCache {
             id: group.clone(),
             ingress: side(Direction::Ingress),
             egress: side(Direction::Egress),
-            // Those with a user network are not reached by anybody but their node.
+            // Omit user-mode network addresses, which are reachable only from their own node.
             members: members
                 .into_iter()
                 .flatten()
@@ -296,7 +306,8 @@ impl FirewallCache {
     }
 }
 
-/// The group that a rule names: one of the same project.
+/// Returns the id of the group that `rule` has as its peer, if any. The peer is always in the same project as
+/// `group`.
 fn peer_of(group: &GroupId, rule: &SecurityRule) -> Option<GroupId> {
     match &rule.peer {
         Peer::Group(name) => {
@@ -313,7 +324,7 @@ impl Cache for FirewallCache {
     }
 
     fn load(&mut self, listings: &[Listing]) -> Result<(), StoreError> {
-        // Every group counts as changed, also those that are gone.
+        // After a reload, every group counts as changed, including groups that no longer exist.
         let change = {
             let mut inner = self.lock();
             let change = inner.change + 1;

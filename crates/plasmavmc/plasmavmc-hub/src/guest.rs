@@ -1,4 +1,4 @@
-//! Calls to a node's agent that are answered from live state: guest agent commands and metrics.
+//! Calls that a node's agent serves from live state: guest agent commands and metrics.
 //!
 //! ```text
 //! server ──Forward──> the server that the node is connected to ──GuestCall (session)──> agent
@@ -29,29 +29,30 @@ use tonic::{Request, Response, Status};
 use crate::service::{Service, actor_of, node_of};
 use crate::{Forget, Hub, lock};
 
-/// Both output streams of a command, and a margin.
+/// Large enough for both output streams of a command, plus a margin.
 const MAX_REPLY_BYTES: usize = 2 * MAX_OUTPUT_BYTES + (1 << 20);
-/// What each hop adds to a call's timeout, so that the innermost error is the one reported.
+/// Extra time that each hop adds to a call's timeout, so that the innermost timeout fires first and its error
+/// is reported.
 const HOP_MARGIN: Duration = Duration::from_secs(2);
 const INFO_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A call that waits for the reply of this node.
+/// A pending call: the node that must reply, and the channel for its reply.
 pub(super) type Waiting = (Name, oneshot::Sender<GuestReply>);
 
 pub(super) fn service(hub: &Hub) -> GuestCallsServer<Service> {
     GuestCallsServer::new(Service(hub.clone())).max_decoding_message_size(MAX_REPLY_BYTES)
 }
 
-/// The way to one node's agent, for any number of calls.
+/// A reusable handle for making calls to one node's agent.
 pub struct NodeCalls {
     hub: Hub,
     node: Name,
-    /// The server that the node is connected to, if that is another one.
+    /// Channel to the server that the node is connected to; `None` if that is this server.
     relay: Option<Channel>,
 }
 
 impl Hub {
-    /// Finds the way to a node's agent.
+    /// Returns a handle for calls to a node's agent. Fails if the node is down.
     pub async fn calls_to(&self, node: &Name) -> Result<NodeCalls, ApiError> {
         let found = self.0.store.node(node).await?.filter(|found| found.alive);
         if found.is_none() {
@@ -70,13 +71,14 @@ impl Hub {
         })
     }
 
-    /// The state of a running VM's guest.
+    /// Queries the state of a running VM's guest.
     pub async fn guest_info(&self, vm: &VmRecord) -> Result<GuestInfo, ApiError> {
         let node = self.calls_to(&vm.placed.node).await?;
         let reply = node.call(Some(vm), Call::Info(GuestInfoRequest {}), INFO_TIMEOUT);
         Ok(guest_info(reply.await?.info.unwrap_or_default()))
     }
 
+    /// Sends a call to an agent that is connected to this server, and waits for the reply.
     async fn call_connected(&self, node: &Name, mut call: GuestCall) -> Result<GuestReply, ApiError> {
         call.call_id = uuid::Uuid::now_v7().to_string();
         let (done, reply) = oneshot::channel();
@@ -99,7 +101,7 @@ impl Hub {
 }
 
 impl NodeCalls {
-    /// Makes a call about a VM, or about the node.
+    /// Makes a call about `vm`, or about the node itself if `vm` is `None`.
     pub async fn call(
         &self,
         vm: Option<&VmRecord>,
@@ -147,10 +149,11 @@ impl GuestCalls for Service {
         let node = node_of(&self.0, &request)?;
         let reply = request.into_inner();
         let mut calls = lock(&self.0.0.guest_calls);
+        // Only the node that the call was sent to may reply to it.
         if calls.get(&reply.call_id).is_some_and(|(asked, _)| *asked == node)
             && let Some((_, done)) = calls.remove(&reply.call_id)
         {
-            // The caller may have given up.
+            // The caller may have timed out or been cancelled.
             let _ = done.send(reply);
         }
         Ok(Response::new(GuestReplyAck {}))

@@ -1,4 +1,5 @@
-//! The gRPC service at which agents report what their nodes hold (`plasmavmc_store::recovery`).
+//! The gRPC service through which agents report the VMs and volumes on their nodes (see
+//! `plasmavmc_store::recovery`).
 
 use hearth_service::error::ApiError;
 use plasmavmc_client::agent::node_holdings_server::NodeHoldings;
@@ -14,7 +15,8 @@ impl NodeHoldings for Service {
         let node = node_of(&self.0, &request)?;
         match self.0.0.store.take_holdings(&node, request.get_ref()).await {
             Ok(reply) => Ok(Response::new(reply)),
-            // Trying again would not help, and one damaged record must not keep every node from connecting.
+            // Report a corrupt record as an internal error. Retrying would not help, and one corrupt record
+            // must not prevent every node from connecting.
             Err(error @ StoreError::Damaged { .. }) => Err(Status::internal(error.to_string())),
             Err(error) => Err(ApiError::from(error).into()),
         }

@@ -1,4 +1,4 @@
-//! What agents report of their hosts' networks.
+//! Converts and stores the host network status that agents report, including DHCP leases on bridged networks.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -10,13 +10,13 @@ use plasmavmc_store::bridge::MAX_NETWORKS;
 use plasmavmc_store::overlay::{NodeBridge, NodeNetwork};
 use plasmavmc_store::{Store, StoreError};
 
-/// Longest text that is stored.
+/// Strings from an agent are truncated to this many characters before they are stored.
 const MAX_TEXT: usize = 400;
 
-/// A network's number, a port's MAC address, and its leased address.
+/// A DHCP lease: the network number, the port's MAC address and the leased address.
 type Lease = (u16, MacAddress, Ipv4Addr);
 
-/// The leases of one session that are in the store.
+/// The leases that a session has already stored in Chainfire.
 #[derive(Debug, Default)]
 pub(super) struct Leases(BTreeSet<Lease>);
 
@@ -51,7 +51,8 @@ fn lease(lease: &BridgedLease) -> Option<Lease> {
 }
 
 impl Leases {
-    /// Stores the leases that are news. The agent repeats all of them with every status.
+    /// Stores the leases that are not stored yet. The agent repeats all leases in every status, so a lease
+    /// that cannot be stored now is retried with the next status.
     pub(super) async fn record(
         &mut self,
         store: &Store,

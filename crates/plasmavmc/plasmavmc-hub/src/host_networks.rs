@@ -1,4 +1,5 @@
-//! The bridged networks and the overlay as agents are told of them, kept by watch.
+//! Cache of the bridged network and overlay configuration that is sent to agents, kept current by a Chainfire
+//! watch.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,10 +16,10 @@ use plasmavmc_store::records::{ClaimRecord, NodeRecord};
 use plasmavmc_store::{StoreError, decode, keys};
 use tokio::sync::watch;
 
-/// The current message; `None` until the store was read.
+/// The current message for agents; `None` until the cache has been loaded.
 pub type Current = Option<Arc<HostNetworks>>;
 
-/// The cache. Clones share it.
+/// Publishes the current [`HostNetworks`] message to sessions. Clones share the same state.
 #[derive(Clone, Debug)]
 pub struct HostNetworkCache {
     current: watch::Sender<Current>,
@@ -29,9 +30,9 @@ pub struct HostNetworkCache {
 struct State {
     bridges: BTreeMap<Name, BridgeRecord>,
     overlay: OverlayRecord,
-    /// The routed nodes.
+    /// The nodes in routed network mode, with the network status that each has reported.
     nodes: BTreeMap<Name, Option<NodeNetwork>>,
-    /// The claimed MAC addresses with their projects, by network.
+    /// The claimed MAC addresses and their projects, by network number.
     macs: BTreeMap<u16, BTreeMap<String, Option<ProjectId>>>,
 }
 
@@ -44,7 +45,8 @@ fn mac_of(key: &[u8]) -> Option<(u16, String)> {
 }
 
 impl State {
-    /// Applies a key's new value, or its deletion. True if the message may have changed.
+    /// Applies a key's new value, or its deletion if `kv` is `None`. Returns whether the message may have
+    /// changed.
     fn apply(&mut self, key: &[u8], kv: Option<&KeyValue>) -> Result<bool, StoreError> {
         if key == BRIDGES.as_bytes() {
             let record = kv.map(decode::<BridgesRecord>).transpose()?;
@@ -61,7 +63,8 @@ impl State {
                 macs.remove(&mac).is_some()
             });
         } else if let Some(name) = name_of(key, "/info") {
-            // A node whose record cannot be read is no peer, and must not hold up the others.
+            // Drop a node whose record cannot be decoded from the peers instead of failing, so that other
+            // nodes still get updates.
             let node = kv.and_then(|kv| decode::<NodeRecord>(kv).ok());
             return Ok(match node.map(|node| node.value).filter(NodeRecord::is_routed) {
                 Some(node) => self.nodes.insert(name, node.network.clone()) != Some(node.network),
@@ -152,7 +155,7 @@ impl HostNetworkCache {
         self.current.subscribe()
     }
 
-    /// What keeps the cache current.
+    /// Returns the watch consumer that keeps this cache current.
     pub fn updater(&self) -> Box<dyn Cache> {
         Box::new(Updater {
             cache: self.clone(),

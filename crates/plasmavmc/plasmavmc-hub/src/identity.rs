@@ -1,5 +1,5 @@
-//! Tokens that say which VM their holder is. The node knows the guest by its network card, this server knows the node by its
-//! certificate, and Aegis signs.
+//! Issues identity tokens for VMs. The node identifies the guest by its NIC, this server identifies the node
+//! by its certificate, and Aegis signs the token.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
@@ -10,6 +10,8 @@ use plasmavmc_client::agent::VmTokenRequest;
 use crate::Hub;
 
 impl Hub {
+    /// Requests a token for a VM from Aegis. The VM must be placed on `node`, so a node cannot obtain tokens
+    /// for the VMs of other nodes.
     pub(super) async fn vm_token(&self, node: &Name, asked: VmTokenRequest) -> Result<String, ApiError> {
         let foreign = || ApiError::new(ErrorKind::NotFound, format!("node {node} has no such VM"));
         let project = asked

@@ -1,7 +1,8 @@
-//! Every server keeps a copy of every image, so that none goes with the machine that it was imported on.
+//! Replicates every image to every server, so that no image is lost with the server that imported it.
 //!
-//! A server says where it is under a lease, follows the records of images, and fetches what it lacks from the others. What comes
-//! must have the record's hash. Until then it passes its agents' requests on.
+//! Each server registers its address under a lease, watches the image records, and fetches missing files from
+//! the other servers. A fetched file must match the record's hash. Until a server has a file, it proxies its
+//! agents' requests for it to another server.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -22,9 +23,10 @@ use tonic::Streaming;
 
 use crate::images::{ImageError, ImageFiles};
 
-/// Seconds after which a silent server is not asked any more.
+/// TTL of a server's registration lease, in seconds. After it expires, other servers stop fetching from that
+/// server.
 const LEASE_S: i64 = 60;
-/// Longest wait for another server's answer to begin.
+/// How long to wait for another server to start responding.
 const ANSWER_LIMIT: Duration = Duration::from_secs(5);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
 
@@ -38,18 +40,18 @@ enum CopyError {
     Image(#[from] ImageError),
 }
 
-/// This server's images, and the way to those of the others.
+/// Keeps this server's image files in sync with the image records, fetching missing files from other servers.
 #[derive(Clone)]
 pub struct ImageReplicator {
     pub store: Store,
     pub files: ImageFiles,
     pub identity: Identity,
-    /// Where the others reach this server.
+    /// The address at which other servers reach this server.
     pub address: SocketAddr,
 }
 
 impl ImageReplicator {
-    /// An image's bytes from the first other server that has them.
+    /// Streams an image from the first other server that has it.
     pub async fn elsewhere(
         &self,
         request: &FetchImageRequest,
@@ -104,7 +106,7 @@ impl ImageReplicator {
         ]
     }
 
-    /// Until the lease is lost.
+    /// Registers this server's address under a lease, and returns when the lease is lost.
     async fn announce(&self, tasks: &Tasks) -> PassResult {
         let lease = self.store.client().lease_grant(LEASE_S).await;
         let lease = lease.map_err(while_doing("taking a lease"))?;
@@ -113,7 +115,10 @@ impl ImageReplicator {
         Ok(Next::Again)
     }
 
-    /// Removes only what had a record in this process's time (`known`): a store that is empty by mistake costs no image.
+    /// Deletes the files of deleted images and copies missing files from other servers.
+    ///
+    /// `known` holds the hashes that had a record in the previous pass, and only those files can be deleted.
+    /// A server that starts against a mistakenly empty Chainfire therefore loses no images.
     async fn settle(&self, known: &mut BTreeSet<String>) -> PassResult {
         let images = self.store.images().await?;
         let wanted: BTreeSet<String> = images.iter().map(|image| image.value.sha256.clone()).collect();
@@ -151,7 +156,7 @@ impl ImageReplicator {
             let bytes = chunks.map_ok(|chunk| chunk.data.into());
             match self.files.receive(bytes, &image.sha256).await {
                 Ok(received) => return Ok(self.files.keep(received).await.map_err(ImageError::from)?),
-                // Another source does not help with the local disk.
+                // A local disk error would recur with any other source.
                 Err(error @ ImageError::Disk(_)) => return Err(error.into()),
                 Err(error) => {
                     tracing::warn!(%server, image = %image.name, %error, "cannot copy the image from this server");
@@ -163,7 +168,10 @@ impl ImageReplicator {
     }
 }
 
-/// Removes bytes that no record speaks of. The caller holds the lock on changes.
+/// Deletes the image file with this hash, unless an image record still refers to it.
+///
+/// The caller must hold [`ImageFiles::changing`]. Otherwise an import could store the same file and create
+/// its record between the check and the deletion.
 pub async fn drop_bytes(files: &ImageFiles, store: &Store, sha256: &str) -> Result<(), ApiError> {
     if store
         .images()

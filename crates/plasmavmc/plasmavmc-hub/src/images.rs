@@ -1,13 +1,14 @@
-//! The bytes of images on this server's disk, by their SHA-256.
+//! Content-addressed storage of image files on this server's disk.
 //!
 //! ```text
-//! DATA/images/SHA256        whole images; a file here is complete and has this hash
-//! DATA/images/incoming/ID/  an upload under way, and what is unpacked from it; emptied at start
-//! DATA/images/.lock         held by the one server that uses the folder
+//! DATA/images/SHA256        a complete image file with this hash
+//! DATA/images/incoming/ID/  an upload in progress and its unpacked files; emptied at startup
+//! DATA/images/.lock         held by the only server that uses the directory
 //! ```
 //!
-//! An upload becomes an image by one rename, after it was hashed, checked or converted, and synced. The other servers
-//! copy it from here ([`crate::image_replication`]).
+//! An upload becomes an image file through a single rename, after it has been hashed, validated or converted,
+//! and synced. A crash therefore never leaves a partial file under a hash. The other servers copy the file
+//! from here ([`crate::image_replication`]).
 
 pub mod scratch;
 
@@ -29,24 +30,24 @@ use tokio::sync::{Mutex, Semaphore};
 
 pub use scratch::blocking;
 
-/// Uploads that are checked or converted at once; further ones wait.
+/// Maximum number of uploads that are validated or converted concurrently; others wait.
 const MAX_CONVERSIONS: usize = 2;
-/// Longest time for unpacking and converting one upload.
+/// Time limit for unpacking and converting one upload.
 const CONVERSION_TIMEOUT: Duration = Duration::from_secs(3600);
-/// Bytes sent to an agent at once (the protocol allows 1 MiB).
+/// Size of the chunks sent to an agent (the protocol allows 1 MiB).
 pub(crate) const FETCH_CHUNK: usize = 256 << 10;
 
-/// How long the sender of an upload may be silent.
+/// An upload fails if no data arrives for this long.
 pub const MAX_SILENCE: Duration = Duration::from_secs(60);
 
-/// What images are held to.
+/// Limits on an image's file size and virtual disk size.
 #[derive(Clone, Copy, Debug)]
 pub struct ImageLimits {
     pub max_bytes: u64,
     pub max_virtual_bytes: u64,
 }
 
-/// Why bytes did not become an image. Nothing of them is left.
+/// Errors from receiving or inspecting an upload. The upload's temporary files are removed in every case.
 #[derive(Debug, thiserror::Error)]
 pub enum ImageError {
     #[error("the image exceeds this server's limit of {max} bytes")]
@@ -61,10 +62,10 @@ pub enum ImageError {
     Disk(#[from] std::io::Error),
 }
 
-/// What an upload turned out to be.
+/// A validated upload and the properties detected in it.
 #[derive(Debug)]
 pub struct Inspected {
-    /// The file to store: the upload, or what was made of it.
+    /// The file to store: the upload itself, or the result of converting it.
     pub file: Incoming,
     pub format: ImageFormat,
     pub virtual_size_bytes: u64,
@@ -76,7 +77,7 @@ pub struct Inspected {
     pub data_disks: Vec<InspectedDisk>,
 }
 
-/// A further disk of an appliance.
+/// An additional disk of an appliance.
 #[derive(Debug)]
 pub struct InspectedDisk {
     /// `None` for an empty disk.
@@ -94,6 +95,7 @@ pub struct DiskFile {
 }
 
 impl DiskFile {
+    /// Hashes and syncs a prepared file.
     fn of(prepared: &Prepared) -> std::io::Result<Self> {
         let mut file = std::fs::File::open(&prepared.path)?;
         let mut hash = Sha256::new();
@@ -115,19 +117,21 @@ const fn image_format(format: StoredFormat) -> ImageFormat {
     }
 }
 
-/// The folder of images. Clones share it.
+/// The directory of image files. Clones share the same state.
 #[derive(Clone, Debug)]
 pub struct ImageFiles {
     folder: PathBuf,
     limits: ImageLimits,
-    /// Locked as long as this server lives.
+    /// Exclusive file lock on the directory, held for the lifetime of this server.
     _lock: Arc<std::fs::File>,
-    /// Held while a file and its record come or go together.
+    /// Held while an image file and its record are added or removed together, so that a deletion cannot
+    /// remove a file that an import is about to reference.
     pub changing: Arc<Mutex<()>>,
     conversions: Arc<Semaphore>,
 }
 
-/// A file that waits to be kept, in a directory of its own that is removed with this value.
+/// An uploaded file that has not been stored as an image yet. It has its own directory, which is removed on
+/// drop.
 #[derive(Debug)]
 pub struct Incoming {
     directory: PathBuf,
@@ -144,7 +148,7 @@ impl Drop for Incoming {
     }
 }
 
-/// Stops a conversion whose request has gone away.
+/// Cancels a blocking conversion when the request's future is dropped.
 struct CancelOnDrop(Arc<AtomicBool>);
 
 impl Drop for CancelOnDrop {
@@ -154,7 +158,7 @@ impl Drop for CancelOnDrop {
 }
 
 impl ImageFiles {
-    /// Opens the folder and removes what interrupted uploads have left.
+    /// Opens and locks the image directory, and removes the remains of interrupted uploads.
     pub async fn open(data_dir: &Path, limits: ImageLimits) -> std::io::Result<Self> {
         let folder = data_dir.join("images");
         durable::create_dir_all(&folder, durable::DEFAULT_DIR)?;
@@ -185,7 +189,8 @@ impl ImageFiles {
         self.folder.join(sha256)
     }
 
-    /// Creates an empty file in a directory of its own. It does not await, so a cancelled request cannot leave them behind.
+    /// Creates an empty upload file in a new directory. This is synchronous, so that a cancelled request
+    /// cannot leave the directory behind before its drop guard exists.
     pub fn begin(&self) -> std::io::Result<(Incoming, std::fs::File)> {
         let directory = self
             .folder
@@ -208,7 +213,7 @@ impl ImageFiles {
         Ok((incoming, file))
     }
 
-    /// Writes an upload to disk and compares its hash. It is an image only after [`Self::keep`].
+    /// Writes an upload to disk and verifies its hash. It becomes an image file only after [`Self::keep`].
     pub async fn receive<E: std::fmt::Display>(
         &self,
         body: impl Stream<Item = Result<Bytes, E>>,
@@ -224,7 +229,7 @@ impl ImageFiles {
         Ok(incoming)
     }
 
-    /// Like [`Self::receive`], for bytes whose SHA-256 is not known in advance.
+    /// Like [`Self::receive`], for an upload whose SHA-256 is not known in advance.
     pub async fn receive_unverified<E: std::fmt::Display>(
         &self,
         body: impl Stream<Item = Result<Bytes, E>>,
@@ -250,7 +255,7 @@ impl ImageFiles {
         Ok(incoming)
     }
 
-    /// Checks an upload, and unpacks and converts it if it is not plain qcow2 or raw.
+    /// Validates an upload, and unpacks and converts it if it is not plain qcow2 or raw.
     pub async fn inspect(
         &self,
         upload: Incoming,
@@ -270,7 +275,7 @@ impl ImageFiles {
         }
     }
 
-    /// Makes a received file an image file, durably.
+    /// Durably stores a received upload as an image file.
     pub async fn keep(&self, incoming: Incoming) -> std::io::Result<()> {
         self.put_in_place(&incoming.path, &incoming.sha256).await
     }
@@ -281,7 +286,7 @@ impl ImageFiles {
         tokio::task::spawn_blocking(move || durable::rename(&from, &to)).await?
     }
 
-    /// Keeps an upload with its data disks.
+    /// Durably stores an inspected upload together with its data disks.
     pub async fn keep_all(&self, inspected: Inspected) -> std::io::Result<()> {
         for file in inspected.data_disks.iter().flat_map(|disk| &disk.file) {
             self.put_in_place(&file.path, &file.sha256).await?;
@@ -289,7 +294,7 @@ impl ImageFiles {
         self.keep(inspected.file).await
     }
 
-    /// Removes an image's bytes; that they are not here is no error.
+    /// Deletes an image file. Succeeds if the file does not exist.
     pub async fn remove(&self, sha256: &str) -> std::io::Result<()> {
         match fs::remove_file(self.path(sha256)).await {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error),
@@ -297,7 +302,8 @@ impl ImageFiles {
         }
     }
 
-    /// An image's bytes from an offset on, in chunks. `None` when they are not here.
+    /// Streams an image file in chunks, starting at `offset`. Returns `None` if this server does not have the
+    /// file.
     pub async fn read(
         &self,
         sha256: &str,
@@ -354,7 +360,7 @@ fn prepare(
         };
         data_disks.push(InspectedDisk { file, size_bytes });
     }
-    // The slow sync happens here, and not in `keep` under the lock on changes.
+    // Do the slow sync here, so that it does not happen in `keep` while the change lock is held.
     durable::sync_path(&file.path)?;
     Ok(Inspected {
         file,
@@ -368,7 +374,7 @@ fn prepare(
     })
 }
 
-/// The next piece of an upload, unless the sender has fallen silent.
+/// Returns the next chunk of an upload, or an error after [`MAX_SILENCE`] without data.
 async fn next_chunk<T>(
     body: &mut (impl Stream<Item = T> + Unpin),
     bytes: u64,
@@ -382,7 +388,8 @@ async fn next_chunk<T>(
         .map_err(silent)
 }
 
-/// True for 64 lower-case hexadecimal digits; nothing else ever becomes a part of a path.
+/// Returns whether `text` is 64 lowercase hexadecimal digits. A hash must pass this check before it is used
+/// in a path.
 pub fn is_sha256(text: &str) -> bool {
     text.len() == 64 && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
 }

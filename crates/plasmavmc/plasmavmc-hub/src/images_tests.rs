@@ -1,4 +1,4 @@
-//! Uploads to disk: what is kept, and that nothing is left of what is not.
+//! Tests that accepted uploads are stored durably and that failed uploads leave no files.
 
 use super::*;
 
@@ -23,7 +23,7 @@ fn body(parts: &[&'static [u8]]) -> impl Stream<Item = Result<Bytes, std::io::Er
 
 fn leftovers(folder: &tempfile::TempDir) -> usize {
     let images = folder.path().join("images");
-    // The lock and the folder of uploads stay.
+    // The lock file and the `incoming` directory always exist, so they are subtracted.
     let incoming = std::fs::read_dir(images.join("incoming")).unwrap().count();
     incoming + std::fs::read_dir(images).unwrap().count() - 2
 }
@@ -46,7 +46,7 @@ async fn an_upload_is_kept_and_read_back_from_any_offset() {
     files.remove(ABC).await.unwrap();
     assert!(files.read(ABC, 0).await.unwrap().is_none());
     assert!(files.read("../../etc/passwd", 0).await.unwrap().is_none());
-    // These files exist, so only their names keep them from being read.
+    // These files exist, so only the name validation prevents them from being read.
     let as_long_as_a_digest = format!("incoming/{}", &ABC[9..]);
     for name in [&ABC[1..], as_long_as_a_digest.as_str()] {
         std::fs::write(files.path(name), b"x").unwrap();

@@ -1,11 +1,12 @@
-//! The endpoint that agents connect to: their sessions, the caches that feed them, consoles, disk transfers and image files.
+//! The hub is the control-plane endpoint that agents connect to. This crate contains agent sessions, the
+//! caches that feed them, consoles, disk transfers and image files.
 //!
-//! It does not know users' requests.
+//! It does not handle users' API requests.
 //!
 //! Entry points: [`Hub`], [`transfer`], [`config`].
 //!
-//! Invariants: an agent is identified by its certificate, and speaks only for its own node. What a session knows is in the
-//! store; the state here may be lost at any time.
+//! Invariants: an agent is identified by its certificate and may act only for its own node. All durable
+//! session state is in Chainfire, so the in-memory state here may be lost at any time.
 
 #![allow(
     missing_docs,
@@ -69,22 +70,22 @@ use crate::host_networks::HostNetworkCache;
 use crate::image_replication::ImageReplicator;
 use crate::metrics::Metrics;
 
-/// Messages waiting for one agent.
+/// Capacity of the outgoing message queue of each agent.
 const TO_AGENT_QUEUE: usize = 64;
-/// How long an agent may leave a message waiting before its session is ended.
+/// How long to wait for space in an agent's queue before its session is ended.
 const SEND_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long an agent may take to answer an act or to attach a console.
+/// How long an agent may take to open a requested console or transfer stream.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Largest message of an agent: an inventory of thousands of VMs.
+/// Maximum size of an agent message; large enough for an inventory of thousands of VMs.
 const MAX_MESSAGE_BYTES: usize = 8 << 20;
-/// Largest report of a node's holdings: a thousand orphans with their user data.
+/// Maximum size of a node's holdings report; large enough for a thousand orphans with their user data.
 const MAX_HOLDINGS_BYTES: usize = 64 << 20;
-/// Largest relayed DNS query: a full TCP message and its header.
+/// Maximum size of a relayed DNS query: a full TCP message and its PROXY header.
 const MAX_DNS_BYTES: usize = 65 << 10;
 
 type ToAgent = mpsc::Sender<Result<HubMessage, Status>>;
 
-/// The hub. Clones share it.
+/// The control-plane endpoint for agents. Clones share the same state.
 #[derive(Clone)]
 pub struct Hub(SyncArc<Inner>);
 
@@ -106,14 +107,14 @@ struct Inner {
     guest_calls: Mutex<HashMap<String, guest::Waiting>>,
 }
 
-/// How this server reaches Aegis, and how other machines reach it.
+/// How this server connects to Aegis, and the address at which other servers reach it.
 pub struct Endpoints {
     pub identity: hearth_service::tls::Identity,
     pub aegis_url: String,
     pub address: Option<std::net::SocketAddr>,
 }
 
-/// A connected agent.
+/// The handle of an agent's current session on this server.
 #[derive(Clone)]
 struct Connected {
     session: u64,
@@ -126,7 +127,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Takes an entry out of a table again when its waiter ends, however it ends.
+/// Removes an entry from a table of pending requests on drop, so that a timeout or cancellation does not leak
+/// it.
 struct Forget<'a, V> {
     table: &'a Mutex<HashMap<String, V>>,
     id: String,
@@ -171,7 +173,7 @@ impl Hub {
         }))
     }
 
-    /// The gRPC service as routes to merge into the REST router.
+    /// Returns the gRPC services as routes to merge into the REST router.
     pub fn routes(&self) -> axum::Router {
         let service = AgentHubServer::new(service::Service(self.clone()))
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
@@ -195,17 +197,18 @@ impl Hub {
         &self.0.metrics
     }
 
-    /// The picture that sessions tell agents of; somebody has to keep it.
+    /// Returns the cache from which sessions send agents their security groups. The caller must run the tasks
+    /// that keep it current.
     pub fn firewall(&self) -> &FirewallCache {
         &self.0.firewall
     }
 
-    /// The cache from which sessions send agents their external addresses.
+    /// Returns the cache from which sessions send agents their external addresses.
     pub fn edge(&self) -> &EdgeCache {
         &self.0.edge
     }
 
-    /// The cache from which sessions send agents the bridged networks and the overlay.
+    /// Returns the cache from which sessions send agents the bridged networks and the overlay.
     pub fn host_networks(&self) -> &HostNetworkCache {
         &self.0.host_networks
     }
@@ -231,7 +234,7 @@ impl Hub {
     }
 }
 
-/// Sends one message, or says why it could not be.
+/// Queues a message for an agent, waiting at most [`SEND_TIMEOUT`]. The error is a human-readable reason.
 async fn send(to_agent: &ToAgent, kind: hub_message::Kind) -> Result<(), &'static str> {
     let message = Ok(HubMessage { kind: Some(kind) });
     match tokio::time::timeout(SEND_TIMEOUT, to_agent.send(message)).await {

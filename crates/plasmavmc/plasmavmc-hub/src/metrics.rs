@@ -1,10 +1,10 @@
-//! What this server counts.
+//! Prometheus metrics of the PlasmaVMC server.
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
-/// All metrics. Clones share the numbers.
+/// The server's metrics. Clones share the same counters.
 #[derive(Clone, Debug, Default)]
 pub struct Metrics {
     pub vms_created: Counter,

@@ -1,10 +1,11 @@
-//! The picture of all nodes that placements are decided on, kept by watch.
+//! Cache of all nodes for the scheduler, kept current by a Chainfire watch.
 //!
-//! It may be behind: the store is the judge of every placement, and what it says when it refuses one is put in here
-//! at once. Before a VM is refused for want of a node, [`NodeCache::refresh`] makes sure that nothing was missed.
+//! The cache may be stale. That is safe because a Chainfire transaction validates every placement, and the
+//! current values that a failed transaction returns are applied here immediately. Before a VM is rejected
+//! because no node fits, [`NodeCache::refresh`] ensures that no change was missed.
 //!
-//! Every key carries the revision that it was last seen at, and only something newer changes it: what arrives twice
-//! or in the wrong order (a watch, a transaction's answer, a refresh) does no harm.
+//! The cache records the revision at which each key was last seen, and applies only newer revisions.
+//! Duplicate or reordered updates from the watch, transaction responses and refreshes are therefore harmless.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -19,7 +20,7 @@ use plasmavmc_store::records::{AllocRecord, NodeRecord, Record};
 use plasmavmc_store::{Store, StoreError, Stored, decode, keys};
 use tokio::sync::watch;
 
-/// The picture. Clones share it.
+/// The scheduler's cache of all nodes. Clones share the same state.
 #[derive(Clone, Debug)]
 pub struct NodeCache(Arc<Mutex<Inner>>);
 
@@ -30,7 +31,7 @@ struct Inner {
     changed: watch::Sender<()>,
 }
 
-/// One node's keys: what they hold, and the revision that this was seen at.
+/// The values of one node's keys, each with the revision at which it was last seen.
 #[derive(Debug, Default)]
 struct Entry {
     info: Option<Stored<NodeRecord>>,
@@ -39,7 +40,8 @@ struct Entry {
     alloc_seen: i64,
     alive: bool,
     session_seen: i64,
-    /// The claims cannot be read: nothing may be placed there.
+    /// Set if the allocation record cannot be decoded. The node's free capacity is then unknown, so nothing
+    /// may be placed on it.
     damaged: bool,
 }
 
@@ -49,7 +51,7 @@ enum Part {
     Session,
 }
 
-/// Which part of which node a key is.
+/// Returns the node that `key` belongs to, and which of the node's keys it is.
 fn part_of(key: &[u8]) -> Option<(Name, Part)> {
     if key.starts_with(keys::SESSIONS.as_bytes()) {
         return Some((keys::last(key)?, Part::Session));
@@ -85,7 +87,7 @@ impl Entry {
     }
 }
 
-/// A node's record, if it can be read.
+/// Decodes a node's record, or logs the error and returns `None`.
 fn readable<T: Record>(kv: &KeyValue) -> Option<Stored<T>> {
     decode(kv)
         .inspect_err(|error| tracing::error!(error = %chain(error), "invalid node record"))
@@ -93,8 +95,8 @@ fn readable<T: Record>(kv: &KeyValue) -> Option<Stored<T>> {
 }
 
 impl Inner {
-    /// Puts a key in, unless something newer is known of it. A record that cannot be read takes its node out of the
-    /// picture, and no other.
+    /// Applies a key's value, unless the same or a newer revision was already seen. A record that cannot be
+    /// decoded removes only its own node from scheduling.
     fn put(&mut self, kv: &KeyValue) {
         let Some((name, part)) = part_of(&kv.key) else {
             return;
@@ -115,7 +117,7 @@ impl Inner {
         self.show(&name);
     }
 
-    /// Notes that a key was not there at a revision, unless something newer is known of it.
+    /// Records that a key was absent at `revision`, unless the same or a newer revision was already seen.
     fn deleted(&mut self, key: &[u8], revision: i64) {
         let Some((name, part)) = part_of(key) else {
             return;
@@ -138,7 +140,7 @@ impl Inner {
         self.show(&name);
     }
 
-    /// Gives the scheduler the node as it is known now.
+    /// Notifies subscribers, and updates the scheduler's view of a node from the node's cache entry.
     fn show(&mut self, name: &Name) {
         self.changed.send_replace(());
         match self.entries.get(name).and_then(|entry| entry.snapshot(name)) {
@@ -148,7 +150,7 @@ impl Inner {
     }
 }
 
-/// Placements that each see the claims of those before.
+/// A batch of tentative placements, each of which sees the claims of the earlier ones.
 pub struct Plan<'a> {
     inner: &'a mut Inner,
     nodes: BTreeMap<Name, NodeSnapshot>,
@@ -187,12 +189,12 @@ impl NodeCache {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Signals each change of any node.
+    /// Returns a receiver that is notified whenever any node changes.
     pub fn subscribe(&self) -> watch::Receiver<()> {
         self.lock().changed.subscribe()
     }
 
-    /// The number of registered nodes, up or down.
+    /// Returns the number of registered nodes, whether up or down.
     pub fn count(&self) -> usize {
         self.lock()
             .entries
@@ -201,18 +203,18 @@ impl NodeCache {
             .count()
     }
 
-    /// Takes over what a transaction said of keys.
+    /// Applies the key values that a transaction returned.
     pub fn learn(&self, kvs: &[KeyValue]) {
         let mut inner = self.lock();
         kvs.iter().for_each(|kv| inner.put(kv));
     }
 
-    /// Takes over that a key was not there at a revision.
+    /// Records that a key was absent at `revision`.
     pub fn learn_absent(&self, key: &str, revision: i64) {
         self.lock().deleted(key.as_bytes(), revision);
     }
 
-    /// Takes over the claims that a transaction of our own has written.
+    /// Applies the allocation record that one of this server's transactions has written.
     pub fn learn_claims(&self, node: &Name, alloc: Stored<AllocRecord>) {
         let mut inner = self.lock();
         let entry = inner.entries.entry(node.clone()).or_default();
@@ -224,8 +226,8 @@ impl NodeCache {
         }
     }
 
-    /// Compares the revisions of all keys with the store's and reads what differs: afterwards the picture is at least
-    /// as new as the call. The revision that it is of.
+    /// Compares the revisions of all node keys with Chainfire and reads the keys that differ. Afterwards, the
+    /// cache is at least as recent as the start of the call. Returns the revision of the comparison.
     pub async fn refresh(&self, store: &Store) -> Result<i64, StoreError> {
         let (revision, there) = store.node_revisions().await?;
         let missed: Vec<Vec<u8>> = {
@@ -260,7 +262,7 @@ impl NodeCache {
         Ok(revision)
     }
 
-    /// Chooses a node, and gives it as it was decided on.
+    /// Chooses a node, and returns the decision with the node snapshot that it was based on.
     pub fn decide(
         &self,
         wanted: &Placement,
@@ -273,13 +275,14 @@ impl NodeCache {
         let node = name.and_then(|name| inner.entries.get(&name)?.snapshot(&name));
         match node {
             Some(node) => Ok((decision, node)),
-            // Cannot be: the scheduler's picture is made of the entries. Then there is no node, not a panic.
+            // Unreachable, because `cluster` is built from `entries`. Report that no node fits instead of
+            // panicking.
             None => Err(NoPlace { rejected: Vec::new() }),
         }
     }
 
-    /// Places several VMs. Returns the chosen nodes with their new claims and the revisions that these replace; the cache keeps
-    /// none of them.
+    /// Plans the placement of several VMs. Returns the chosen nodes with their new claims and the revisions
+    /// that those claims replace. The tentative claims are not kept in the cache.
     pub fn plan(&self, place: impl FnOnce(&mut Plan<'_>)) -> BTreeMap<Name, NodeSnapshot> {
         let mut inner = self.lock();
         let mut plan = Plan {
@@ -288,11 +291,12 @@ impl NodeCache {
         };
         place(&mut plan);
         let nodes = plan.nodes;
+        // Undo the tentative claims by rebuilding each chosen node from its cache entry.
         nodes.keys().for_each(|name| inner.show(name));
         nodes
     }
 
-    /// The nodes whose agent has a feature, and whether each is being drained.
+    /// Returns the nodes whose agent has `feature`, and whether each is being drained.
     pub(crate) fn with_feature(&self, feature: &str) -> BTreeMap<Name, bool> {
         let inner = self.lock();
         let all = inner.entries.iter();
@@ -302,7 +306,7 @@ impl NodeCache {
             .collect()
     }
 
-    /// The nodes that are to be empty.
+    /// Returns the nodes that are being drained.
     pub fn draining(&self) -> Vec<NodeSnapshot> {
         let inner = self.lock();
         let all = inner.entries.iter();
@@ -311,7 +315,7 @@ impl NodeCache {
             .collect()
     }
 
-    /// Chooses another node than `from`: the one that is wished for, or any.
+    /// Chooses a node other than `from`. If `to` is set, only that node is considered.
     pub fn decide_elsewhere(
         &self,
         wanted: &Placement,
@@ -333,7 +337,8 @@ impl NodeCache {
             .ok_or(NoPlace { rejected: Vec::new() })
     }
 
-    /// What the scheduler thinks of every node; without the claim of one VM, if it is about that VM.
+    /// Returns the scheduler's verdict on every node. To explain an existing VM, pass its node and id as
+    /// `without`, so that its own claim is not counted.
     pub fn explain(&self, wanted: &Placement, without: Option<(&Name, VmId)>) -> Vec<NodeVerdict> {
         let (mut cluster, freed) = {
             let inner = self.lock();

@@ -1,10 +1,10 @@
-//! What agents report of their QEMU and CPU, as records.
+//! Converts agents' reports of their QEMU, CPU and host devices into records.
 
 use plasmavmc_client::agent::{HostInfo, RunningPlatform};
 use plasmavmc_core::device::HostDevice;
 use plasmavmc_core::platform::{Host, Running};
 
-/// Most entries of each list that are kept. QEMU 10 has about 200 CPU models and 400 flags.
+/// Maximum number of entries stored per list. QEMU 10 has about 200 CPU models and 400 flags.
 const MAX_NAMES: usize = 1024;
 
 pub(super) fn host(info: &HostInfo) -> Host {

@@ -35,7 +35,7 @@ pub struct BackupCreate {
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct BackupVerify {
-    /// Also boot the backup in a temporary VM without network access, and fail unless the guest comes up.
+    /// Also boot the backup in a temporary VM without network access, and fail unless the guest boots.
     #[serde(default)]
     pub boot: bool,
     /// Seconds to wait for the guest. Default: 300.
@@ -56,7 +56,7 @@ pub struct BackupRestore {
     /// If a VM of that name exists, replace its disks and settings.
     #[serde(default)]
     pub overwrite: bool,
-    /// Whether to start the VM afterwards. Default: only an overwritten VM that was running.
+    /// Whether to start the VM afterwards. Default: start it only if it overwrites a VM that was running.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start: Option<bool>,
     /// A private network to use instead of the one in the backup.
@@ -84,7 +84,7 @@ pub struct BackupRestore {
     pub any_node: bool,
 }
 
-/// An accepted backup, verification or restore. Poll its operation.
+/// An accepted backup, verification or restore job. Poll its operation for progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct BackupJob {
@@ -96,7 +96,7 @@ pub struct BackupJob {
     pub target: String,
     /// Name of the VM that is backed up, verified or restored.
     pub vm: String,
-    /// What a restore cannot bring back as it was.
+    /// Parts of the VM that a restore cannot reproduce exactly.
     #[serde(default)]
     pub warnings: Vec<String>,
 }
@@ -109,15 +109,16 @@ pub struct Backup {
     pub id: String,
     /// Name of the target.
     pub target: String,
-    /// Name of the VM's project at the time.
+    /// Name of the VM's project at the time of the backup.
     pub project: String,
-    /// The project was deleted or is in another cluster. Only cluster administrators see such a backup.
+    /// Whether the project was deleted or is in another cluster. Only cluster administrators see such a
+    /// backup.
     pub foreign: bool,
-    /// Name of the VM at the time.
+    /// Name of the VM at the time of the backup.
     pub vm: String,
     /// Id of the VM.
     pub vm_id: String,
-    /// The schedule that took it, and whose retention applies to it.
+    /// The schedule that took the backup and whose retention applies to it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub schedule: Option<String>,
     /// The note given at creation.
@@ -132,24 +133,24 @@ pub struct Backup {
     pub vcpus: u32,
     /// Memory of the VM.
     pub memory_bytes: u64,
-    /// Its disks and firmware state.
+    /// The disks and firmware state in the backup.
     pub disks: Vec<BackupDisk>,
     /// Data read from the VM's node.
     pub read_bytes: u64,
-    /// Its compressed size, including the data that it shares with other backups.
+    /// Compressed size, including data shared with other backups.
     pub stored_bytes: u64,
-    /// What it added to the target, after deduplication and compression.
+    /// Bytes that the backup added to the target, after deduplication and compression.
     pub added_bytes: u64,
     /// The last verification by this cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub verification: Option<BackupVerification>,
-    /// The point in time that it holds (RFC 3339).
+    /// The point in time that the backup represents (RFC 3339).
     pub created_at: String,
-    /// Name of the database, if it is a backup of one. `vm` and `vm_id` are then empty.
+    /// Name of the database, for a database backup. `vm` and `vm_id` are then empty.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub database: Option<String>,
-    /// What the VM had and the backup does not hold.
+    /// Parts of the VM that the backup does not include.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub omitted: Vec<String>,
 }
@@ -162,7 +163,7 @@ pub struct BackupDisk {
     pub kind: String,
     /// Name of the volume or state file; `root` for the root disk.
     pub name: String,
-    /// Its size as the guest sees it.
+    /// Size as seen by the guest.
     pub size_bytes: u64,
 }
 
@@ -172,20 +173,20 @@ pub struct BackupDisk {
 pub struct BackupVerification {
     /// Whether all data was read and matched its checksums.
     pub intact: bool,
-    /// Whether the guest came up; absent without a boot test.
+    /// Whether the guest booted; absent without a boot test.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub booted: Option<bool>,
-    /// What was found.
+    /// A description of the findings.
     pub detail: String,
     /// Completion time (RFC 3339).
     pub verified_at: String,
 }
 
-/// Backups.
+/// A page of backups.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct BackupList {
-    /// Oldest first.
+    /// The backups, oldest first.
     pub items: Vec<Backup>,
     /// Targets and backups that could not be read, and are missing from `items`.
     #[serde(default)]
@@ -214,7 +215,7 @@ pub struct BackupFilter {
     pub all_projects: bool,
 }
 
-/// Says where to look for a backup.
+/// Query parameters that locate a backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
@@ -223,7 +224,7 @@ pub struct BackupLocator {
     /// Name of the target. Default: all targets are searched.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub target: Option<String>,
-    /// The backup is a cluster backup; use this VM of it, given as `PROJECT/NAME`. Only for cluster administrators.
+    /// Selects one VM within a cluster backup, as `PROJECT/NAME`. Only for cluster administrators.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from_vm: Option<String>,
 }
@@ -237,13 +238,13 @@ pub struct BackupDownload {
     /// Name of the target. Default: all targets are searched.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub target: Option<String>,
-    /// The backup is a cluster backup; use this VM of it, given as `PROJECT/NAME`. Only for cluster administrators.
+    /// Selects one VM within a cluster backup, as `PROJECT/NAME`. Only for cluster administrators.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from_vm: Option<String>,
     /// Name of a data volume. Default: the root disk, or the database.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume: Option<String>,
-    /// The first byte. Default: 0.
+    /// Offset of the first byte. Default: 0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub offset: Option<u64>,
     /// The maximum number of bytes. Default: all.

@@ -1,4 +1,4 @@
-//! Backups that the cluster takes and stores: targets, backups and schedules, with the client's calls.
+//! REST types and client calls for server-side backups: targets, backups and schedules.
 
 mod backup;
 pub mod cluster;

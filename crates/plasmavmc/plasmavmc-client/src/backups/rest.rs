@@ -1,4 +1,4 @@
-//! The client's calls for backup targets, backups and schedules.
+//! Client calls for backup targets, backups and schedules.
 
 use hearth_types::Name;
 use reqwest::{Method, RequestBuilder};
@@ -11,7 +11,7 @@ use super::{
 use crate::rest::{ClientError, KEY_HEADER, PlasmaClient};
 use crate::types::Operation;
 
-/// An id is part of the path, so characters that no id has are not sent.
+/// Makes `id` safe to use as a URL path segment by replacing characters that never occur in a valid id.
 pub(super) fn path_segment(id: &str) -> String {
     id.replace(|c: char| !c.is_ascii_alphanumeric() && c != '-', "_")
 }
@@ -29,10 +29,7 @@ impl PlasmaClient {
         self.rest.request(method, &path).query(at)
     }
 
-    /// Adds a backup target, creating its repository or opening the one that is there.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Adds a backup target, creating its repository or opening an existing one.
     pub async fn create_backup_target(
         &self,
         target: &BackupTargetCreate,
@@ -41,19 +38,13 @@ impl PlasmaClient {
         self.change("adding a backup target", request.json(target)).await
     }
 
-    /// All backup targets of the cluster.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Lists all backup targets of the cluster.
     pub async fn list_backup_targets(&self) -> Result<BackupTargetList, ClientError> {
         let request = self.rest.request(Method::GET, "/v1/backup-targets");
         self.call("listing backup targets", request).await
     }
 
-    /// The backup targets that a project may use.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Lists the backup targets that a project may use.
     pub async fn list_project_backup_targets(&self, project: &Name) -> Result<BackupTargetList, ClientError> {
         let request = self
             .rest
@@ -61,10 +52,7 @@ impl PlasmaClient {
         self.call("listing backup targets", request).await
     }
 
-    /// One backup target.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Gets a backup target by name.
     pub async fn get_backup_target(&self, name: &Name) -> Result<BackupTarget, ClientError> {
         let request = self
             .rest
@@ -72,10 +60,7 @@ impl PlasmaClient {
         self.call("reading a backup target", request).await
     }
 
-    /// Changes a backup target.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Updates a backup target.
     pub async fn update_backup_target(
         &self,
         name: &Name,
@@ -89,17 +74,11 @@ impl PlasmaClient {
     }
 
     /// Removes a backup target from the cluster. Its backups stay in the repository.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn delete_backup_target(&self, name: &Name) -> Result<(), ClientError> {
         self.remove(&format!("/v1/backup-targets/{name}")).await
     }
 
     /// Checks that the control plane can read and write a backup target.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn check_backup_target(&self, name: &Name) -> Result<BackupTargetCheck, ClientError> {
         let request = self
             .rest
@@ -108,9 +87,6 @@ impl PlasmaClient {
     }
 
     /// Requests garbage collection of a backup target.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn collect_backup_garbage(&self, name: &Name) -> Result<BackupTarget, ClientError> {
         let request = self
             .rest
@@ -118,10 +94,7 @@ impl PlasmaClient {
         self.change("requesting garbage collection", request).await
     }
 
-    /// Starts a backup of a VM.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Starts a backup of a VM or database.
     pub async fn create_backup(
         &self,
         project: &Name,
@@ -133,10 +106,7 @@ impl PlasmaClient {
         self.change("starting a backup", request.json(backup)).await
     }
 
-    /// All backups that match a filter.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Lists the backups that match `filter`.
     pub async fn list_backups(
         &self,
         project: &Name,
@@ -148,10 +118,7 @@ impl PlasmaClient {
         self.call("listing backups", request.query(filter)).await
     }
 
-    /// One backup.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Gets a backup by id.
     pub async fn get_backup(
         &self,
         project: &Name,
@@ -165,10 +132,11 @@ impl PlasmaClient {
         .await
     }
 
-    /// Downloads a disk or database from a backup, and passes the bytes to `write` in order. Returns their number.
+    /// Downloads a disk or database from a backup and passes the bytes to `write` in order. Returns the
+    /// number of bytes received.
     ///
     /// # Errors
-    /// [`ClientError`], also if the download is incomplete.
+    /// Fails if the request fails, the download is interrupted, or `write` returns an error.
     pub async fn download_backup(
         &self,
         project: &Name,
@@ -193,9 +161,6 @@ impl PlasmaClient {
     }
 
     /// Deletes a backup.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn delete_backup(
         &self,
         project: &Name,
@@ -208,10 +173,7 @@ impl PlasmaClient {
             .map(drop)
     }
 
-    /// Starts the verification of a backup.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Starts verifying a backup.
     pub async fn verify_backup(
         &self,
         project: &Name,
@@ -224,9 +186,6 @@ impl PlasmaClient {
     }
 
     /// Starts restoring a backup into a project.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn restore_backup(
         &self,
         project: &Name,
@@ -239,9 +198,6 @@ impl PlasmaClient {
     }
 
     /// Cancels a backup, verification or restore.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn cancel_backup_job(&self, project: &Name, operation: &str) -> Result<Operation, ClientError> {
         let path = format!(
             "/v1/projects/{project}/backup-jobs/{}/cancel",
@@ -252,9 +208,6 @@ impl PlasmaClient {
     }
 
     /// Creates a backup schedule.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn create_backup_schedule(
         &self,
         project: &Name,
@@ -267,10 +220,7 @@ impl PlasmaClient {
             .await
     }
 
-    /// A project's backup schedules.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Lists a project's backup schedules.
     pub async fn list_backup_schedules(&self, project: &Name) -> Result<BackupScheduleList, ClientError> {
         let request = self
             .rest
@@ -278,10 +228,7 @@ impl PlasmaClient {
         self.call("listing backup schedules", request).await
     }
 
-    /// One backup schedule.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Gets a backup schedule by name.
     pub async fn get_backup_schedule(
         &self,
         project: &Name,
@@ -294,10 +241,7 @@ impl PlasmaClient {
         self.call("reading a backup schedule", request).await
     }
 
-    /// Changes a backup schedule.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Updates a backup schedule.
     pub async fn update_backup_schedule(
         &self,
         project: &Name,
@@ -312,10 +256,7 @@ impl PlasmaClient {
             .await
     }
 
-    /// Starts a run of a backup schedule now.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Starts a run of a backup schedule immediately.
     pub async fn run_backup_schedule(
         &self,
         project: &Name,
@@ -328,10 +269,7 @@ impl PlasmaClient {
         self.change("running a backup schedule", request).await
     }
 
-    /// Deletes a backup schedule. Its backups are kept.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Deletes a backup schedule. Its backups are retained.
     pub async fn delete_backup_schedule(&self, project: &Name, name: &Name) -> Result<(), ClientError> {
         self.remove(&format!("/v1/projects/{project}/backup-schedules/{name}"))
             .await

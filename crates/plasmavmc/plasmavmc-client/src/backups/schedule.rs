@@ -4,7 +4,7 @@ use hearth_types::Labels;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// The VMs or databases that a schedule backs up. Give exactly one of the fields.
+/// The VMs or databases that a schedule backs up. Set exactly one of the fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
@@ -12,7 +12,7 @@ pub struct BackupSelection {
     /// All VMs of the project.
     #[serde(default)]
     pub all: bool,
-    /// These VMs. The schedule follows a VM that is renamed.
+    /// Names of VMs. A VM stays selected if it is renamed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(max_items = 500)]
     pub vms: Vec<String>,
@@ -20,39 +20,40 @@ pub struct BackupSelection {
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     #[schema(value_type = std::collections::BTreeMap<String, String>)]
     pub labels: Labels,
-    /// These databases of the project.
+    /// Names of databases in the project.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(max_items = 500)]
     pub databases: Vec<String>,
 }
 
-/// How many of a schedule's backups to keep per VM. The options apply in this order, and each skips the periods that an
-/// earlier one covers. Without any, all backups are kept. In an update, an omitted option is unchanged and 0 removes it.
+/// How many of a schedule's backups to keep per VM. The options apply in the order listed, and each skips the
+/// periods that an earlier option covers. If no option is set, all backups are kept. In an update, an omitted
+/// option is unchanged and 0 removes it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct BackupRetention {
-    /// The newest backups.
+    /// Number of most recent backups to keep.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(maximum = 10_000)]
     pub keep_last: Option<u32>,
-    /// The newest backup of this many hours.
+    /// Number of hours for which the newest backup of each hour is kept.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(maximum = 10_000)]
     pub keep_hourly: Option<u32>,
-    /// The newest backup of this many days.
+    /// Number of days for which the newest backup of each day is kept.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(maximum = 10_000)]
     pub keep_daily: Option<u32>,
-    /// The newest backup of this many ISO weeks.
+    /// Number of ISO weeks for which the newest backup of each week is kept.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(maximum = 10_000)]
     pub keep_weekly: Option<u32>,
-    /// The newest backup of this many months.
+    /// Number of months for which the newest backup of each month is kept.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(maximum = 10_000)]
     pub keep_monthly: Option<u32>,
-    /// The newest backup of this many years.
+    /// Number of years for which the newest backup of each year is kept.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(maximum = 10_000)]
     pub keep_yearly: Option<u32>,
@@ -73,9 +74,9 @@ pub struct BackupScheduleCreate {
     /// optional time, as in `daily 02:30`.
     #[schema(min_length = 1, max_length = 200)]
     pub schedule: String,
-    /// The VMs.
+    /// The VMs or databases to back up.
     pub selection: BackupSelection,
-    /// The backups to keep.
+    /// The retention policy.
     #[serde(default)]
     pub retention: BackupRetention,
     /// Verify each backup after it is taken, before older ones are deleted.
@@ -85,7 +86,7 @@ pub struct BackupScheduleCreate {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(max_items = 500)]
     pub exclude_volumes: Vec<String>,
-    /// Take VM snapshots instead of backups. Such a schedule has no target, and needs a retention.
+    /// Take VM snapshots instead of backups. Such a schedule has no target and requires a retention policy.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub snapshot: bool,
 }
@@ -102,11 +103,11 @@ pub struct BackupScheduleUpdate {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(min_length = 1, max_length = 200)]
     pub schedule: Option<String>,
-    /// The VMs.
+    /// The VMs or databases to back up.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub selection: Option<BackupSelection>,
-    /// The backups to keep, from the next run on.
+    /// The retention policy, which applies from the next run.
     #[serde(default)]
     pub retention: BackupRetention,
     /// Verify each backup after it is taken.
@@ -129,20 +130,21 @@ pub struct BackupSchedule {
     pub name: String,
     /// Name of the target.
     pub target: String,
-    /// When it runs, in UTC.
+    /// When the schedule runs, in UTC.
     pub schedule: String,
-    /// The VMs.
+    /// The VMs or databases to back up.
     pub selection: BackupSelection,
-    /// The backups to keep.
+    /// The retention policy.
     pub retention: BackupRetention,
     /// Whether each backup is verified.
     pub verify: bool,
     /// Whether the schedule runs.
     pub enabled: bool,
-    /// Time of a restore of the cluster (RFC 3339). Nothing older is pruned until the retention is set again.
+    /// Time at which the cluster was restored (RFC 3339). Older backups are not pruned until the retention
+    /// policy is set again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep_all_before: Option<String>,
-    /// The next run (RFC 3339); absent while it is disabled.
+    /// Time of the next run (RFC 3339); absent while the schedule is disabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next_run_at: Option<String>,
     /// The current or last run.
@@ -155,7 +157,8 @@ pub struct BackupSchedule {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(max_items = 500)]
     pub exclude_volumes: Vec<String>,
-    /// Take VM snapshots instead of backups. Such a schedule has no target, and needs a retention.
+    /// Whether the schedule takes VM snapshots instead of backups. Such a schedule has no target and requires
+    /// a retention policy.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub snapshot: bool,
 }
@@ -166,24 +169,25 @@ pub struct BackupSchedule {
 pub struct BackupScheduleRun {
     /// `running`, `succeeded` or `failed`.
     pub state: String,
-    /// VMs that were backed up.
+    /// Number of VMs that were backed up.
     pub succeeded: u32,
-    /// VMs whose backup failed.
+    /// Number of VMs whose backup failed.
     pub failed: u32,
-    /// VMs that are still to be backed up.
+    /// Number of VMs that are still to be backed up.
     pub pending: u32,
-    /// Earlier runs that were skipped, because the cluster was down or the previous run had not finished.
+    /// Number of earlier runs that were skipped because the cluster was down or the previous run had not
+    /// finished.
     pub missed_runs: u32,
-    /// The first errors.
+    /// The first few error messages of the run.
     pub errors: Vec<String>,
     /// Start time (RFC 3339).
     pub started_at: String,
 }
 
-/// Backup schedules.
+/// A list of backup schedules.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct BackupScheduleList {
-    /// Ordered by name.
+    /// The schedules, ordered by name.
     pub items: Vec<BackupSchedule>,
 }

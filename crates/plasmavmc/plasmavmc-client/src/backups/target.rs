@@ -12,7 +12,7 @@ use utoipa::ToSchema;
 pub struct BackupSecret(String);
 
 impl BackupSecret {
-    /// The secret in plain text.
+    /// Returns the secret in plain text.
     #[must_use]
     pub fn expose(&self) -> &str {
         &self.0
@@ -68,7 +68,7 @@ pub struct BackupS3Credentials {
     pub secret_key: BackupSecret,
 }
 
-/// Parameters for adding a backup target. Give either `directory`, or `s3` with `s3_credentials`.
+/// Parameters for adding a backup target. Set either `directory`, or `s3` with `s3_credentials`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
@@ -76,11 +76,11 @@ pub struct BackupTargetCreate {
     /// Name of the target.
     #[schema(pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
     pub name: String,
-    /// Absolute path of a directory that all control-plane machines share.
+    /// Absolute path of a directory that all control-plane nodes share.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(max_length = 1024)]
     pub directory: Option<String>,
-    /// A bucket.
+    /// The bucket of an S3 target.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub s3: Option<BackupS3Bucket>,
@@ -88,16 +88,18 @@ pub struct BackupTargetCreate {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub s3_credentials: Option<BackupS3Credentials>,
-    /// Encrypts a new repository, or opens the one that is already there.
+    /// The passphrase that encrypts a new repository or opens an existing one.
     pub passphrase: BackupSecret,
     /// Projects that may use the target. Default: all.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(max_items = 1000)]
     pub projects: Vec<String>,
-    /// Bytes per second that all backups together write to it: at least 1 MiB, or 0 for no limit.
+    /// Combined write limit for all backups to the target, in bytes per second: at least 1 MiB, or 0 for no
+    /// limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub upload_limit: Option<u64>,
-    /// Bytes per second that restores, verifications and downloads read from it: at least 1 MiB, or 0 for no limit.
+    /// Read limit for restores, verifications and downloads, in bytes per second: at least 1 MiB, or 0 for no
+    /// limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub download_limit: Option<u64>,
 }
@@ -117,7 +119,7 @@ pub struct BackupTargetUpdate {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(max_items = 1000)]
     pub projects: Option<Vec<String>>,
-    /// A new passphrase for the repository. The backups are not encrypted again.
+    /// A new passphrase for the repository. Existing backups are not re-encrypted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub passphrase: Option<BackupSecret>,
@@ -125,15 +127,17 @@ pub struct BackupTargetUpdate {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub s3_credentials: Option<BackupS3Credentials>,
-    /// Bytes per second that all backups together write to it: at least 1 MiB, or 0 for no limit.
+    /// Combined write limit for all backups to the target, in bytes per second: at least 1 MiB, or 0 for no
+    /// limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub upload_limit: Option<u64>,
-    /// Bytes per second that restores, verifications and downloads read from it: at least 1 MiB, or 0 for no limit.
+    /// Read limit for restores, verifications and downloads, in bytes per second: at least 1 MiB, or 0 for no
+    /// limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub download_limit: Option<u64>,
 }
 
-/// A place where backups are stored. A project's list shows only its name and kind.
+/// A location where backups are stored. The per-project list includes only the name and kind.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct BackupTarget {
@@ -144,9 +148,9 @@ pub struct BackupTarget {
     /// The directory, or the URL of the bucket and prefix.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub location: Option<String>,
-    /// Whether every project may use it.
+    /// Whether every project may use the target.
     pub all_projects: bool,
-    /// Otherwise, the projects that may.
+    /// The projects that may use the target if `all_projects` is false.
     #[serde(default)]
     pub projects: Vec<String>,
     /// Whether garbage collection is pending or running.
@@ -156,15 +160,15 @@ pub struct BackupTarget {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub last_gc: Option<BackupGarbageCollection>,
-    /// What to know about a target that was just created.
+    /// Warnings about a newly created target.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
     /// Creation time (RFC 3339).
     pub created_at: String,
-    /// Bytes per second that all backups together write to it.
+    /// Combined write limit for all backups to the target, in bytes per second.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub upload_limit: Option<u64>,
-    /// Bytes per second that restores, verifications and downloads read from it.
+    /// Read limit for restores, verifications and downloads, in bytes per second.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub download_limit: Option<u64>,
 }
@@ -175,18 +179,18 @@ pub struct BackupTarget {
 pub struct BackupGarbageCollection {
     /// Completion time (RFC 3339).
     pub ended_at: String,
-    /// Space that it freed.
+    /// Space freed, in bytes.
     pub freed_bytes: u64,
-    /// Why it failed.
+    /// The error message, if the collection failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
 }
 
-/// Backup targets.
+/// A list of backup targets.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct BackupTargetList {
-    /// Ordered by name.
+    /// The targets, ordered by name.
     pub items: Vec<BackupTarget>,
 }
 
@@ -194,8 +198,9 @@ pub struct BackupTargetList {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct BackupTargetCheck {
-    /// Backups in the repository.
+    /// Number of backups in the repository.
     pub backups: u64,
-    /// Control-plane servers that did not answer, and whose view of a directory target is therefore unknown.
+    /// Control-plane servers that did not respond, so their access to a directory target could not be
+    /// checked.
     pub unchecked_servers: Vec<String>,
 }

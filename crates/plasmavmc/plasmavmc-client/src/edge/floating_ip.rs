@@ -1,4 +1,4 @@
-//! Floating IPs, their port forwards, and the quota of external addresses.
+//! REST types for floating IPs, their port forwards, and the quota of external addresses.
 
 use std::fmt;
 
@@ -36,14 +36,14 @@ pub struct FloatingIpCreate {
     /// The pool to allocate from. Default: the pool of `address`, the default pool, or the project's only pool.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pool: Option<String>,
-    /// The address to allocate. Default: the lowest free one.
+    /// The address to allocate. Default: the lowest free address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
-    /// Free text.
+    /// A free-form description.
     #[serde(default)]
     #[schema(max_length = 256)]
     pub description: String,
-    /// A VM to attach it to.
+    /// Name of a VM to attach the floating IP to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vm: Option<String>,
     /// Index of the VM's NIC.
@@ -57,7 +57,7 @@ pub struct FloatingIpCreate {
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct FloatingIpUpdate {
-    /// Free text.
+    /// A free-form description.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(max_length = 256)]
     pub description: Option<String>,
@@ -76,7 +76,7 @@ pub struct FloatingIpAttach {
     pub nic: u8,
 }
 
-/// An external address of a project. It is attached to one VM, or has port forwards.
+/// An external address of a project. It is either attached to one VM or used for port forwards.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct FloatingIp {
@@ -84,24 +84,24 @@ pub struct FloatingIp {
     pub name: String,
     /// The address.
     pub address: String,
-    /// The pool that it is from.
+    /// The pool that the address was allocated from.
     pub pool: String,
-    /// The DNS name that resolves to it.
+    /// The DNS name that resolves to the address.
     pub dns_name: String,
-    /// Free text.
+    /// A free-form description.
     pub description: String,
-    /// The VM that it is attached to.
+    /// Name of the VM that the floating IP is attached to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vm: Option<String>,
     /// Index of that VM's NIC.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nic: Option<u8>,
-    /// Its port forwards.
+    /// The port forwards.
     pub forwards: Vec<PortForward>,
-    /// The node that has reported that it announces the address.
+    /// The node that reports announcing the address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
-    /// Why a node cannot serve it.
+    /// Why a node cannot serve the address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
     /// Creation time (RFC 3339).
@@ -123,7 +123,7 @@ pub struct FloatingIpList {
 pub struct PortForwardCreate {
     /// The protocol.
     pub protocol: TransportProtocol,
-    /// The port of the floating IP, or the first of a range.
+    /// The external port, or the first port of a range.
     #[schema(minimum = 1, maximum = 65535)]
     pub port: u16,
     /// The last port of a range. A range is forwarded to the same ports of the VM.
@@ -142,7 +142,7 @@ pub struct PortForwardCreate {
     pub target_port: Option<u16>,
 }
 
-/// A port, or a range of ports, of a floating IP that leads to a VM.
+/// Forwards a port or port range of a floating IP to a VM.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct PortForward {
@@ -156,7 +156,7 @@ pub struct PortForward {
     pub vm: String,
     /// Index of the VM's NIC.
     pub nic: u8,
-    /// The VM's port that `port` leads to.
+    /// The VM port that `port` is forwarded to.
     pub target_port: u16,
 }
 

@@ -1,4 +1,4 @@
-//! Layer-4 load balancers.
+//! REST types for layer-4 load balancers.
 
 use std::collections::BTreeMap;
 
@@ -37,7 +37,7 @@ pub enum HealthCheckProtocol {
     None,
 }
 
-/// The health check of a load balancer. Responses have every field that applies.
+/// The health check of a load balancer. In responses, every applicable field is filled in.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
@@ -84,9 +84,9 @@ pub struct LoadBalancerCreate {
     /// The address to allocate. Default: the lowest free one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
-    /// The project's VMs that have all of these labels are the backends.
+    /// Label selector: the project's VMs that have all of these labels are the backends.
     pub selector: BTreeMap<String, String>,
-    /// Its ports.
+    /// The ports to listen on.
     #[schema(min_items = 1, max_items = 16)]
     pub listeners: Vec<LoadBalancerListener>,
     /// How backends are checked.
@@ -98,15 +98,16 @@ pub struct LoadBalancerCreate {
     pub allowed_sources: Vec<String>,
 }
 
-/// Changes to a load balancer. A given field is replaced whole; omitted ones are unchanged.
+/// Changes to a load balancer. A field that is set replaces the whole previous value; omitted fields are
+/// unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct LoadBalancerUpdate {
-    /// The labels of the backends.
+    /// Label selector for the backends.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub selector: Option<BTreeMap<String, String>>,
-    /// Its ports.
+    /// The ports to listen on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub listeners: Option<Vec<LoadBalancerListener>>,
     /// How backends are checked.
@@ -122,14 +123,14 @@ pub struct LoadBalancerUpdate {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum BackendHealth {
-    /// It has not been checked yet.
+    /// The backend has not been checked yet.
     #[default]
     Unknown,
-    /// It gets new connections.
+    /// The backend receives new connections.
     Healthy,
-    /// It fails its checks, or cannot be reached.
+    /// The backend fails its health checks or is unreachable.
     Unhealthy,
-    /// Its VM is stopped.
+    /// The backend's VM is stopped.
     Stopped,
 }
 
@@ -139,9 +140,9 @@ pub enum BackendHealth {
 pub struct LoadBalancerBackend {
     /// Name of the VM.
     pub vm: String,
-    /// Its health.
+    /// Result of the health checks.
     pub health: BackendHealth,
-    /// Why it is unhealthy.
+    /// Why the backend is unhealthy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
 }
@@ -152,15 +153,15 @@ pub struct LoadBalancerBackend {
 pub struct LoadBalancer {
     /// Name, unique in its project.
     pub name: String,
-    /// Its address.
+    /// The external address.
     pub address: String,
-    /// The pool that the address is from.
+    /// The pool that the address was allocated from.
     pub pool: String,
-    /// The DNS name that resolves to it.
+    /// The DNS name that resolves to the address.
     pub dns_name: String,
-    /// The labels of the backends.
+    /// Label selector for the backends.
     pub selector: BTreeMap<String, String>,
-    /// Its ports.
+    /// The ports that the load balancer listens on.
     pub listeners: Vec<LoadBalancerListener>,
     /// How backends are checked.
     pub health_check: LoadBalancerHealthCheck,
@@ -168,10 +169,10 @@ pub struct LoadBalancer {
     pub allowed_sources: Vec<String>,
     /// The backends, ordered by name.
     pub backends: Vec<LoadBalancerBackend>,
-    /// The node that has reported that it announces the address.
+    /// The node that reports announcing the address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
-    /// Why it is not served.
+    /// Why the load balancer is not being served.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
     /// Creation time (RFC 3339).

@@ -16,7 +16,7 @@ pub use load_balancer::{
 pub use plasmavmc_dns::addresses::{AddressKind, AddressName, published_address, published_value};
 pub use pool::{IpPool, IpPoolAllocation, IpPoolCreate, IpPoolList, IpPoolUpdate};
 
-/// The feature of agents that serve external addresses.
+/// Agent feature flag for serving external addresses.
 pub const FEATURE: &str = "edge";
-/// The feature of agents that forward ports of a node's own address.
+/// Agent feature flag for port forwards on a node's own address.
 pub const NODE_ADDRESS_FEATURE: &str = "node_addresses";

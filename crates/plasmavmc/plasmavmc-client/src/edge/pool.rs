@@ -1,4 +1,4 @@
-//! IP pools.
+//! REST types for IP pools, from which projects allocate external addresses.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -14,19 +14,20 @@ pub struct IpPoolCreate {
     /// Address ranges of one IP version: `FIRST-LAST`, a CIDR block or one address.
     #[schema(min_items = 1, max_items = 64, example = json!(["192.0.2.100-192.0.2.150"]))]
     pub ranges: Vec<String>,
-    /// Projects that may allocate from it.
+    /// Projects that may allocate from the pool.
     #[serde(default)]
     pub projects: Vec<String>,
-    /// Every project may allocate from it.
+    /// Whether every project may allocate from the pool.
     #[serde(default)]
     pub all_projects: bool,
-    /// Use it when a request names no pool. It replaces the previous default pool.
+    /// Use this pool for requests that name no pool. It replaces the previous default pool.
     #[serde(default)]
     pub default: bool,
-    /// The nodes' interface on which its addresses are announced. Default: the one that routes them.
+    /// The node interface on which the addresses are announced. Default: the interface that routes them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub interface: Option<String>,
-    /// The node whose own IPv4 address is the pool's only one. Projects share it, and it takes only port forwards.
+    /// If set, the pool consists only of this node's own IPv4 address. Projects share that address and can
+    /// use it only for port forwards.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
     /// With `node`, the ports that projects may forward: `PORT` or `FIRST-LAST`.
@@ -39,22 +40,24 @@ pub struct IpPoolCreate {
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct IpPoolUpdate {
-    /// All ranges. They must contain every allocated address.
+    /// Replaces the address ranges. They must contain every allocated address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ranges: Option<Vec<String>>,
-    /// All projects that may allocate from it. A removed project keeps its addresses.
+    /// Replaces the projects that may allocate from the pool. A removed project keeps its addresses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub projects: Option<Vec<String>>,
-    /// Every project may allocate from it.
+    /// Whether every project may allocate from the pool.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub all_projects: Option<bool>,
-    /// Use it when a request names no pool.
+    /// Use this pool for requests that name no pool.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub default: Option<bool>,
-    /// The interface on which its addresses are announced; empty for the one that routes them.
+    /// The node interface on which the addresses are announced. An empty string selects the interface that
+    /// routes them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub interface: Option<String>,
-    /// All ports of a node's address that projects may forward. They must contain every forwarded port.
+    /// Replaces the ports of a node's address that projects may forward. They must include every forwarded
+    /// port.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ports: Option<Vec<String>>,
 }
@@ -67,13 +70,13 @@ pub struct IpPool {
     pub name: String,
     /// Address ranges, as `FIRST-LAST` or one address.
     pub ranges: Vec<String>,
-    /// Projects that may allocate from it. Empty in a project's list of pools.
+    /// Projects that may allocate from the pool. Empty in a project's list of pools.
     pub projects: Vec<String>,
-    /// Every project may allocate from it.
+    /// Whether every project may allocate from the pool.
     pub all_projects: bool,
-    /// It is used when a request names no pool.
+    /// Whether this pool is used for requests that name no pool.
     pub default: bool,
-    /// The nodes' interface on which its addresses are announced.
+    /// The node interface on which the addresses are announced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub interface: Option<String>,
     /// Number of addresses, capped at 2^32 - 1.
@@ -85,7 +88,8 @@ pub struct IpPool {
     pub allocations: Vec<IpPoolAllocation>,
     /// Creation time (RFC 3339).
     pub created_at: String,
-    /// The node whose own IPv4 address is the pool's only one. Projects share it, and it takes only port forwards.
+    /// If set, the pool consists only of this node's own IPv4 address. Projects share that address and can
+    /// use it only for port forwards.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
     /// With `node`, the ports that projects may forward: `PORT` or `FIRST-LAST`.
@@ -99,7 +103,7 @@ pub struct IpPool {
 pub struct IpPoolAllocation {
     /// The address.
     pub address: String,
-    /// The project that holds it.
+    /// The project that holds the address.
     pub project: String,
     /// `floating_ip` or `load_balancer`.
     pub kind: String,

@@ -1,4 +1,4 @@
-//! The typed client's calls for external addresses.
+//! Client calls for IP pools, floating IPs, port forwards and load balancers.
 
 use std::net::IpAddr;
 
@@ -15,27 +15,18 @@ use crate::rest::{ClientError, PlasmaClient};
 
 impl PlasmaClient {
     /// Creates an IP pool.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn create_ip_pool(&self, body: &IpPoolCreate) -> Result<IpPool, ClientError> {
         let request = self.rest.request(Method::POST, "/v1/ip-pools").json(body);
         self.change("creating an IP pool", request).await
     }
 
     /// Lists all IP pools.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn list_ip_pools(&self) -> Result<IpPoolList, ClientError> {
         let request = self.rest.request(Method::GET, "/v1/ip-pools");
         self.call("listing IP pools", request).await
     }
 
     /// Lists the IP pools that a project may allocate from.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn list_project_ip_pools(&self, project: &Name) -> Result<IpPoolList, ClientError> {
         let path = format!("/v1/projects/{project}/ip-pools");
         let request = self.rest.request(Method::GET, &path);
@@ -43,9 +34,6 @@ impl PlasmaClient {
     }
 
     /// Gets an IP pool with its allocations.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn get_ip_pool(&self, name: &Name) -> Result<IpPool, ClientError> {
         let path = format!("/v1/ip-pools/{name}");
         let request = self.rest.request(Method::GET, &path);
@@ -53,9 +41,6 @@ impl PlasmaClient {
     }
 
     /// Updates an IP pool.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn update_ip_pool(&self, name: &Name, body: &IpPoolUpdate) -> Result<IpPool, ClientError> {
         let path = format!("/v1/ip-pools/{name}");
         let request = self.rest.request(Method::PATCH, &path).json(body);
@@ -63,26 +48,17 @@ impl PlasmaClient {
     }
 
     /// Deletes an IP pool that has no allocations.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn delete_ip_pool(&self, name: &Name) -> Result<(), ClientError> {
         self.remove(&format!("/v1/ip-pools/{name}")).await
     }
 
     /// Deletes the floating IP or load balancer that holds an address, in any project.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn release_ip_pool_address(&self, name: &Name, address: IpAddr) -> Result<(), ClientError> {
         self.remove(&format!("/v1/ip-pools/{name}/addresses/{address}"))
             .await
     }
 
     /// Allocates a floating IP.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn create_floating_ip(
         &self,
         project: &Name,
@@ -94,9 +70,6 @@ impl PlasmaClient {
     }
 
     /// Lists a project's floating IPs.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn list_floating_ips(&self, project: &Name) -> Result<FloatingIpList, ClientError> {
         let path = format!("/v1/projects/{project}/floating-ips");
         let request = self.rest.request(Method::GET, &path);
@@ -104,9 +77,6 @@ impl PlasmaClient {
     }
 
     /// Gets a floating IP.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn get_floating_ip(&self, project: &Name, name: &Name) -> Result<FloatingIp, ClientError> {
         let path = format!("/v1/projects/{project}/floating-ips/{name}");
         let request = self.rest.request(Method::GET, &path);
@@ -114,9 +84,6 @@ impl PlasmaClient {
     }
 
     /// Updates a floating IP.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn update_floating_ip(
         &self,
         project: &Name,
@@ -128,10 +95,7 @@ impl PlasmaClient {
         self.change("updating a floating IP", request).await
     }
 
-    /// Attaches a floating IP to a VM, or moves it there.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Attaches a floating IP to a VM, moving it if it is attached to another VM.
     pub async fn attach_floating_ip(
         &self,
         project: &Name,
@@ -144,9 +108,6 @@ impl PlasmaClient {
     }
 
     /// Detaches a floating IP.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn detach_floating_ip(&self, project: &Name, name: &Name) -> Result<FloatingIp, ClientError> {
         let path = format!("/v1/projects/{project}/floating-ips/{name}/detach");
         let request = self.rest.request(Method::POST, &path);
@@ -154,18 +115,12 @@ impl PlasmaClient {
     }
 
     /// Releases a floating IP that is not in use.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn delete_floating_ip(&self, project: &Name, name: &Name) -> Result<(), ClientError> {
         self.remove(&format!("/v1/projects/{project}/floating-ips/{name}"))
             .await
     }
 
     /// Forwards ports of the floating IP `name` to a VM.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn create_port_forward(
         &self,
         project: &Name,
@@ -178,9 +133,6 @@ impl PlasmaClient {
     }
 
     /// Lists the port forwards of the floating IP `name`.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn list_port_forwards(
         &self,
         project: &Name,
@@ -192,9 +144,6 @@ impl PlasmaClient {
     }
 
     /// Deletes the port forward that starts at `port`.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn delete_port_forward(
         &self,
         project: &Name,
@@ -209,9 +158,6 @@ impl PlasmaClient {
     }
 
     /// Creates a load balancer.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn create_load_balancer(
         &self,
         project: &Name,
@@ -223,9 +169,6 @@ impl PlasmaClient {
     }
 
     /// Lists a project's load balancers.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn list_load_balancers(&self, project: &Name) -> Result<LoadBalancerList, ClientError> {
         let path = format!("/v1/projects/{project}/load-balancers");
         let request = self.rest.request(Method::GET, &path);
@@ -233,9 +176,6 @@ impl PlasmaClient {
     }
 
     /// Gets a load balancer.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn get_load_balancer(&self, project: &Name, name: &Name) -> Result<LoadBalancer, ClientError> {
         let path = format!("/v1/projects/{project}/load-balancers/{name}");
         let request = self.rest.request(Method::GET, &path);
@@ -243,9 +183,6 @@ impl PlasmaClient {
     }
 
     /// Updates a load balancer.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn update_load_balancer(
         &self,
         project: &Name,
@@ -258,18 +195,12 @@ impl PlasmaClient {
     }
 
     /// Deletes a load balancer and releases its address.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn delete_load_balancer(&self, project: &Name, name: &Name) -> Result<(), ClientError> {
         self.remove(&format!("/v1/projects/{project}/load-balancers/{name}"))
             .await
     }
 
     /// Gets a project's quota of external addresses.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn get_network_quota(&self, project: &Name) -> Result<NetworkQuota, ClientError> {
         let path = format!("/v1/projects/{project}/network-quota");
         let request = self.rest.request(Method::GET, &path);
@@ -277,9 +208,6 @@ impl PlasmaClient {
     }
 
     /// Sets a project's quota of external addresses.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn set_network_quota(
         &self,
         project: &Name,

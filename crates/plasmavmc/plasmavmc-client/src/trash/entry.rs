@@ -1,4 +1,4 @@
-//! The names of trash entries, on a node and in the agent protocol.
+//! Names of trash entries, as used on a node's disk and in the agent protocol.
 
 use std::fmt;
 
@@ -6,21 +6,26 @@ use uuid::Uuid;
 
 use super::TrashReason;
 
-/// `ITEM.DISK.REASON`. The name is all that a node stores about an entry, so one rename creates it, even on a full disk.
+/// The name of a trash entry, in the form `ITEM.DISK.REASON`.
+///
+/// A node stores no other metadata about an entry, so a single rename moves a disk to the trash, even if the
+/// file system is full.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct EntryName {
-    /// The trash item. Its UUID has version 7, so entries sort by age.
+    /// Id of the trash item. It is a version 7 UUID, so entries sort by age.
     pub item: Uuid,
     /// The id of the VM or volume.
     pub disk: String,
-    /// `None`: the entry was purged, and only its name remains until the control plane knows.
+    /// `None` marks a tombstone: the data was purged, and the name remains until the control plane has been
+    /// informed.
     pub reason: Option<TrashReason>,
 }
 
 const PURGED: &str = "purged";
 
 impl EntryName {
-    /// `None` for anything else, including every path with a directory.
+    /// Parses an entry name. Returns `None` for any other string, including any path with a directory
+    /// component.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let (item, rest) = text.split_once('.')?;

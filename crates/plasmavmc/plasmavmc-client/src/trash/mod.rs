@@ -11,26 +11,26 @@ pub use entry::EntryName;
 
 use crate::types::OrphanKind;
 
-/// The agent has a trash, and never recreates a missing disk.
+/// Agent feature flag for the trash. An agent with this feature also never recreates a missing disk.
 pub const FEATURE: &str = "trash";
-/// Stands for the root disk among a VM's files in the agent protocol.
+/// Name that identifies the root disk among a VM's files in the agent protocol.
 pub const ROOT_FILE: &str = "root";
 
-/// Why something is in the trash.
+/// Why an item is in the trash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum TrashReason {
-    /// A user deleted it.
+    /// A user deleted the VM or volume.
     Deleted,
-    /// A restore or upload overwrote it.
+    /// A restore or upload overwrote the disks.
     Replaced,
-    /// The VM was restarted on another node without it. It is kept until a user purges it.
+    /// The VM was restarted on another node without these disks. They are kept until a user purges them.
     Superseded,
 }
 
 impl TrashReason {
-    /// Its name in JSON.
+    /// Returns the name used in JSON.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -46,36 +46,37 @@ impl TrashReason {
 pub struct TrashItem {
     /// Id of the item.
     pub id: String,
-    /// Whether it is a VM or a volume.
+    /// Whether the item is a VM or a volume.
     pub kind: OrphanKind,
-    /// The name that it had.
+    /// Original name of the VM or volume.
     #[schema(value_type = String)]
     pub name: Name,
-    /// The id that it had.
+    /// Original id of the VM or volume.
     pub resource_id: String,
-    /// Why it is in the trash.
+    /// Why the item is in the trash.
     pub reason: TrashReason,
-    /// The node that stores it. Absent if all of it is on shared storage.
+    /// The node that stores the item. Absent if the item is entirely on shared storage.
     #[schema(value_type = Option<String>)]
     pub node: Option<Name>,
-    /// Names of the volumes whose data it holds.
+    /// Names of the volumes whose data the item holds.
     pub volumes: Vec<String>,
     /// Names of the VM's snapshots.
     pub snapshots: Vec<String>,
-    /// Total virtual size of its disks.
+    /// Total virtual size of the disks.
     pub size_bytes: u64,
-    /// Space that its files take, as last reported. RBD images are not counted.
+    /// Space used by the item's files, as last reported. RBD images are not counted.
     pub used_bytes: u64,
-    /// When it was put into the trash (RFC 3339).
+    /// Time at which the item was moved to the trash (RFC 3339).
     pub created_at: String,
-    /// When it will be purged, unless space runs short earlier (RFC 3339). Absent if it never expires.
+    /// Time at which the item will be purged (RFC 3339); it may be purged earlier if space runs low. Absent
+    /// if the item never expires.
     pub expires_at: Option<String>,
 }
 
 /// A page of a project's trash.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TrashList {
-    /// Oldest first.
+    /// The items, oldest first.
     pub items: Vec<TrashItem>,
     /// Pass this as `page_token` to get the next page. Absent on the last page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -88,10 +89,11 @@ pub struct TrashList {
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct TrashRestore {
-    /// The name. Default: the one that it had.
+    /// Name of the restored VM or volume. Default: its original name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// Put the disks back into the stopped VM or the volume that they came from. Its present disks go to the trash.
+    /// Restore the disks into the stopped VM or the volume that they came from. The current disks are moved
+    /// to the trash.
     #[serde(default)]
     pub overwrite: bool,
 }
@@ -102,6 +104,6 @@ pub struct TrashRestore {
 #[serde(default)]
 #[non_exhaustive]
 pub struct DeleteQuery {
-    /// Destroy the data at once instead of moving it to the trash.
+    /// Destroy the data immediately instead of moving it to the trash.
     pub purge: bool,
 }

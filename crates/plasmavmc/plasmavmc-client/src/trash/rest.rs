@@ -1,4 +1,4 @@
-//! The typed client's calls for the trash.
+//! Client calls for the trash.
 
 use hearth_service::rest::segment;
 use hearth_types::Name;
@@ -14,9 +14,6 @@ fn item_path(project: &Name, id: &str) -> String {
 
 impl PlasmaClient {
     /// Lists a project's trash, oldest first.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn list_trash(&self, project: &Name) -> Result<Vec<TrashItem>, ClientError> {
         let path = format!("/v1/projects/{project}/trash");
         let mut all = Vec::new();
@@ -40,10 +37,7 @@ impl PlasmaClient {
         }
     }
 
-    /// One trash item.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Gets a trash item by id.
     pub async fn get_trash_item(&self, project: &Name, id: &str) -> Result<TrashItem, ClientError> {
         self.call(
             "reading a trash item",
@@ -52,10 +46,7 @@ impl PlasmaClient {
         .await
     }
 
-    /// Restores a trash item. A VM comes back stopped.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Restores a trash item. A restored VM is stopped.
     pub async fn restore_trash_item(
         &self,
         project: &Name,
@@ -70,28 +61,19 @@ impl PlasmaClient {
         .await
     }
 
-    /// Destroys a trash item. Its node does so in the background.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Permanently deletes a trash item. The node removes the data in the background.
     pub async fn purge_trash_item(&self, project: &Name, id: &str) -> Result<(), ClientError> {
         self.remove(&item_path(project, id)).await
     }
 
-    /// As [`Self::delete_vm`], but bypasses the trash.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Deletes a VM like [`Self::delete_vm`], but bypasses the trash.
     pub async fn purge_vm(&self, project: &Name, vm: &Name) -> Result<Vm, ClientError> {
         let path = format!("/v1/projects/{project}/vms/{vm}?purge=true");
         self.change("deleting a VM", self.rest.request(Method::DELETE, &path))
             .await
     }
 
-    /// As [`Self::delete_volume`], but bypasses the trash.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Deletes a volume like [`Self::delete_volume`], but bypasses the trash.
     pub async fn purge_volume(&self, project: &Name, volume: &Name) -> Result<Volume, ClientError> {
         let path = format!("/v1/projects/{project}/volumes/{volume}?purge=true");
         self.change("deleting a volume", self.rest.request(Method::DELETE, &path))

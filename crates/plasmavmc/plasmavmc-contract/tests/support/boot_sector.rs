@@ -1,10 +1,11 @@
-//! Guests of one boot sector, which are up as soon as the BIOS is through and then use no CPU.
+//! Minimal guests that consist of one boot sector. They are ready as soon as the BIOS finishes, and then use
+//! no CPU.
 
 use std::fs::File;
 use std::io::Write;
 use std::path::Path;
 
-/// What the guest of [`write_obedient`] prints once per boot, when it hears its power button.
+/// Printed once per boot by the guest of [`write_obedient`], after it has enabled the ACPI power button.
 pub(crate) const UP: &str = "boot sector: up";
 
 const DISK_BYTES: u64 = 16 << 20;
@@ -33,7 +34,7 @@ const HALT: &[&[u8]] = &[
     &[0xeb, 0xfc], // jmp halt
 ];
 
-/// Writes the raw image of a guest that prints [`UP`] and powers off when asked to.
+/// Writes the raw image of a guest that prints [`UP`] and powers off when its power button is pressed.
 pub(crate) fn write_obedient(image: &Path) {
     let mut code = ENABLE_BUTTON.concat();
     code.extend([0xba, 0xf8, 0x03]); // mov dx, COM1

@@ -1,4 +1,7 @@
-//! What every backend promises, as one run over one machine. Knows backends only by their trait.
+//! The contract that every hypervisor backend must satisfy, checked over the lifecycle of one machine.
+//!
+//! The suite uses backends only through the `Hypervisor` trait. Opening a new backend instance simulates a
+//! restart of the owning process (the agent).
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -15,41 +18,43 @@ use test_env::wait;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{sleep, timeout};
 
-/// A guest under TCG on a machine that builds other things at the same time.
+/// Long enough for a guest under TCG on a host that is busy with builds.
 const BOOT_LIMIT: Duration = Duration::from_secs(120);
 const STOP_LIMIT: Duration = Duration::from_secs(60);
 const HISTORY: usize = 1 << 18;
 
-/// Makes a specification one that must be refused; gets the most CPUs of the backend.
+/// Makes a machine spec invalid. The second argument is the backend's maximum number of vCPUs.
 type Spoil = fn(&mut MachineSpec, u32);
 
-/// A backend under test.
+/// A backend under test, with the console markers and fault hooks of its guest.
 pub(crate) struct Subject {
-    /// Makes the backend anew over the same host, as a new owner does.
+    /// Opens a new backend instance on the same host state, as a restarted agent does.
     pub(crate) open: Box<dyn Fn() -> Arc<dyn Hypervisor>>,
     pub(crate) spec: MachineSpec,
-    /// Where it keeps its files; none: it keeps nothing and has no processes.
+    /// The backend's data directory. `None` for a backend without files or processes.
     pub(crate) root: Option<PathBuf>,
-    /// The console says this once per start of the guest.
+    /// Console text that the guest prints once per boot.
     pub(crate) up: &'static str,
-    /// And this when the guest hears its power button.
+    /// Console text that the guest prints once it responds to the power button.
     pub(crate) ready: &'static str,
-    /// What to type, and what comes back.
+    /// Console input to send, and the output to expect in response.
     pub(crate) typed: Option<(&'static str, &'static str)>,
-    /// The console says this again and again while the guest runs.
+    /// Console text that the guest prints repeatedly while it runs.
     pub(crate) tick: Option<&'static str>,
-    /// Lets the guests of the next start ignore the button, if they would hear it at once.
+    /// Makes the guest ignore the power button from its next start. Needed only for guests that would
+    /// otherwise respond immediately.
     pub(crate) deafen: Box<dyn Fn()>,
-    /// Lets the process of a machine vanish.
+    /// Crashes the machine's process, given its PID.
     pub(crate) vanish: Box<dyn Fn(u32)>,
 }
 
-/// For subjects with real processes.
+/// The `vanish` hook for backends that run real processes.
 pub(crate) fn kill_process(pid: u32) {
     kill(Pid::from_raw(pid.cast_signed()), Signal::SIGKILL).unwrap();
 }
 
-/// Everything, in the order of a machine's life.
+/// Runs all checks. Their order matters, because each continues from the machine state that the previous one
+/// left.
 pub(crate) async fn run(subject: &Subject) {
     let started = Instant::now();
     let _sweep = subject.root.clone().map(crate::sweep::Sweep);
@@ -105,7 +110,8 @@ async fn wait_for(machine: &dyn Machine, words: &str, times: usize) {
     .await;
 }
 
-/// How often the guest of this disk has come up: the console's log lives as long as the folder.
+/// Returns how often the guest has booted. The console log persists across restarts until the machine's
+/// directory is deleted.
 fn boots(subject: &Subject, machine: &dyn Machine) -> usize {
     history(machine).matches(subject.up).count()
 }
@@ -132,7 +138,7 @@ async fn refuses_bad_specifications(subject: &Subject) {
         assert!(backend.start(&spec).await.is_err(), "{what} was accepted");
         assert!(
             !matches!(backend.adopt(&spec.id).await.unwrap(), Adopted::Running(_)),
-            "{what}: something runs"
+            "{what}: a machine is running"
         );
     }
     backend.delete(&subject.spec.id).await.unwrap();
@@ -186,7 +192,7 @@ async fn pause_outlives_the_owner(subject: &Subject) {
     assert_eq!(
         machine.status().await.unwrap(),
         paused,
-        "another owner woke the guest"
+        "adoption resumed the paused guest"
     );
     if let Some(tick) = subject.tick {
         let before = history(&*machine).matches(tick).count();
@@ -219,7 +225,7 @@ async fn resets(subject: &Subject) {
     assert_eq!(now == pid, in_place);
     assert!(
         in_place || !is_alive(pid),
-        "the old process of a reset machine lives"
+        "the old process is still alive after the reset"
     );
     drop(machine);
     let machine = adopt(subject).await;
@@ -229,14 +235,15 @@ async fn resets(subject: &Subject) {
     );
 }
 
-/// The owner may die between a reset and its note of it, so it resets again: the guest must not tell.
+/// The agent may crash after a reset but before recording it, and then repeats the reset. The guest must
+/// still boot only once.
 async fn resets_of_a_guest_that_stands_still_are_one(subject: &Subject) {
     if !(subject.open)().capabilities().reset_in_place {
         return;
     }
     let mut machine = adopt(subject).await;
     let before = boots(subject, &*machine);
-    // Later parts count both words alike.
+    // Let the current boot finish first: later checks expect equal numbers of boot and ready markers.
     wait_for(&*machine, subject.ready, before).await;
     for _ in 0..2 {
         machine.pause_for_reset().await.unwrap();
@@ -246,7 +253,7 @@ async fn resets_of_a_guest_that_stands_still_are_one(subject: &Subject) {
         let state = machine.status().await.unwrap();
         assert!(
             matches!(state, RunState::Paused(_)),
-            "the reset woke the guest: {state:?}"
+            "the reset resumed the guest: {state:?}"
         );
     }
     machine.resume().await.unwrap();
@@ -273,7 +280,7 @@ async fn talks_on_its_console(subject: &Subject) {
     let Some((typed, answer)) = subject.typed else {
         return;
     };
-    // One owner after the other: the console can be opened again.
+    // Adopt twice to check that the console can be reopened.
     for _ in 0..2 {
         let machine = adopt(subject).await;
         let mut console = machine.console().await.unwrap();
@@ -292,7 +299,7 @@ async fn stops_in_grace_and_then_refuses_everything(subject: &Subject) {
     assert_eq!(
         machine.end().await.unwrap(),
         Ended::PoweredOff,
-        "ending again told otherwise"
+        "ending a stopped machine reported a different outcome"
     );
     assert!(!is_alive(pid));
     for refused in [
@@ -336,7 +343,10 @@ async fn a_vanished_process_is_a_crash(subject: &Subject) {
             machine.changed().await;
         }
     };
-    assert!(timeout(STOP_LIMIT, seen).await.is_ok(), "the end was not seen");
+    assert!(
+        timeout(STOP_LIMIT, seen).await.is_ok(),
+        "the process exit was not detected"
+    );
     assert!(matches!(
         machine.resume().await,
         Err(HypervisorError::WrongState { .. })
@@ -356,7 +366,7 @@ fn change_record(subject: &Subject, change: impl FnOnce(&mut Value)) {
     fs::write(record(subject), value.to_string()).unwrap();
 }
 
-/// As if the owner had died between the start of the process and the writing of its id.
+/// Simulates an agent crash between spawning the process and recording its PID.
 async fn a_process_without_a_record_is_found(subject: &Subject) {
     let machine = (subject.open)().start(&subject.spec).await.unwrap();
     let pid = machine.info().pid;
@@ -386,7 +396,10 @@ async fn a_stranger_with_the_same_pid_is_left_alone(subject: &Subject) {
         assert_eq!(adopt_ended(subject).await.2, Ended::Crashed);
     }
     (subject.open)().delete(&subject.spec.id).await.unwrap();
-    assert!(is_alive(stranger.id()), "a stranger was killed for its pid");
+    assert!(
+        is_alive(stranger.id()),
+        "an unrelated process with the recorded PID was killed"
+    );
     stranger.kill().unwrap();
     stranger.wait().unwrap();
     nothing_is_left(subject).await;
@@ -401,13 +414,13 @@ async fn a_damaged_record_hides_nothing(subject: &Subject) {
         fs::write(record(subject), damage).unwrap();
         assert!(
             backend.adopt(&subject.spec.id).await.is_err(),
-            "`{damage}` was believed"
+            "`{damage}` was accepted as a record"
         );
         assert!(
             backend.start(&subject.spec).await.is_err(),
-            "started over `{damage}`"
+            "started despite the corrupt record `{damage}`"
         );
-        assert!(is_alive(pid), "`{damage}` was taken for a reason to kill");
+        assert!(is_alive(pid), "`{damage}` caused the process to be killed");
         let orphans = backend.inventory().unwrap().orphans;
         assert!(
             orphans.iter().any(|o| o.contains(&pid.to_string())),
@@ -433,7 +446,8 @@ async fn deletes_what_runs_and_leaves_nothing(subject: &Subject) {
     nothing_is_left(subject).await;
 }
 
-/// No record, no file, no process that names the root or works in it or holds a file of it.
+/// Asserts that the machine left no record or file, and that no other process still references the data
+/// directory.
 async fn nothing_is_left(subject: &Subject) {
     let backend = (subject.open)();
     assert!(matches!(
@@ -448,11 +462,16 @@ async fn nothing_is_left(subject: &Subject) {
     for entry in fs::read_dir("/proc").unwrap().flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
         if name.parse::<u32>().is_ok() && name != own {
-            assert!(!uses(&entry.path(), root), "process {name} still uses the folder");
+            assert!(
+                !uses(&entry.path(), root),
+                "process {name} still uses the data directory"
+            );
         }
     }
 }
 
+/// Returns whether a process (given as `/proc/PID`) references `root` in its command line, working directory
+/// or open files.
 fn uses(process: &Path, root: &Path) -> bool {
     let words = fs::read(process.join("cmdline")).unwrap_or_default();
     let mut links = vec![process.join("cwd")];

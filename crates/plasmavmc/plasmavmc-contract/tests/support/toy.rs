@@ -1,14 +1,19 @@
-//! A kernel of a few instructions for the real Firecracker: says [`UP`] on the first serial port, then
-//! [`TICK`] again and again, and resets the machine when the keyboard controller has a key (Ctrl+Alt+Del).
+//! A toy kernel of a few instructions for the real Firecracker. It prints [`UP`] on the first serial port,
+//! then prints [`TICK`] in a loop, and resets the machine when the keyboard controller has input
+//! (Ctrl+Alt+Del).
 
 pub(crate) const UP: &str = "toy kernel is up";
 pub(crate) const TICK: &str = "toy tick";
-/// Where it is loaded; Firecracker takes nothing below 1 MiB.
+/// Firecracker does not load a kernel below 1 MiB.
 const ADDRESS: u64 = 0x10_0000;
-/// Looks at the keyboard controller between two ticks: each leaves the guest, about 2 µs, up to 100 under nesting.
+/// Number of keyboard controller polls between two ticks. Each poll causes a VM exit, which takes about 2 µs,
+/// or up to 100 µs under nested virtualization.
 const LOOKS: u32 = 2000;
+/// Size of the ELF header and one program header.
 const HEADERS: usize = 64 + 56;
 
+/// Emits code that writes `length` bytes at the address `text` to the first serial port:
+///
 /// `mov rsi, text; mov ecx, len; mov dx, 0x3f8; 1: lodsb; out dx, al; loop 1b`
 fn say(code: &mut Vec<u8>, text: u64, length: usize) {
     code.extend([0x48, 0xbe]);
@@ -18,7 +23,7 @@ fn say(code: &mut Vec<u8>, text: u64, length: usize) {
     code.extend([0x66, 0xba, 0xf8, 0x03, 0xac, 0xee, 0xe2, 0xfc]);
 }
 
-/// The ELF file.
+/// Returns the kernel as an ELF executable: 0x200 bytes of code, followed by the two strings.
 pub(crate) fn kernel() -> Vec<u8> {
     let up = format!("{UP}\r\n");
     let tick = format!("{TICK}\r\n");
@@ -26,15 +31,16 @@ pub(crate) fn kernel() -> Vec<u8> {
     let mut code = Vec::new();
     say(&mut code, texts, up.len());
     let again = code.len();
-    code.push(0xb9); // mov ecx, LOOKS
+    code.push(0xb9); // mov ecx, POLLS_PER_TICK
     code.extend(LOOKS.to_le_bytes());
     // 1: in al, 0x64; test al, 1; jnz end; dec ecx; jnz 1b
     code.extend([0xe4, 0x64, 0xa8, 0x01, 0x75, 0x00, 0xff, 0xc9, 0x75, 0xf6]);
     let jump = code.len() - 5;
     say(&mut code, texts + up.len() as u64, tick.len());
     let back = again as i64 - (code.len() as i64 + 5);
-    code.push(0xe9); // jmp again
+    code.push(0xe9); // jmp loop_start
     code.extend(i32::try_from(back).unwrap().to_le_bytes());
+    // Patch `jnz end` to jump to the reset code that follows.
     code[jump] = u8::try_from(code.len() - jump - 1).unwrap();
     code.extend([0xb0, 0xfe, 0xe6, 0x64, 0xf4, 0xeb, 0xfd]); // mov al, 0xfe; out 0x64, al; hlt; jmp .-1
     assert!(code.len() <= 0x200);
@@ -43,6 +49,7 @@ pub(crate) fn kernel() -> Vec<u8> {
     elf(&code)
 }
 
+/// Wraps `code` in an ELF64 executable with a single loadable segment.
 fn elf(code: &[u8]) -> Vec<u8> {
     let offset = HEADERS as u64;
     let mut file = vec![0x7f, b'E', b'L', b'F', 2, 1, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0];

@@ -1,4 +1,5 @@
-//! What a cluster backup holds in its repository. The server writes it; `hearth cluster restore` reads it without a server.
+//! The format of a cluster backup in its repository. The server writes it, and `hearth cluster restore` reads
+//! it without a server.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
@@ -9,64 +10,63 @@ use serde_json::Value;
 
 use super::ClusterBackup;
 
-/// The version of [`Metadata`], the file names and [`Handover`].
+/// Format version of [`Metadata`], the file names and [`Handover`].
 pub const VERSION: u32 = 1;
-/// Refuses newer versions.
+/// Version check that rejects backups written in a newer format.
 pub const FORMAT: Format = Format::new("the cluster backup", VERSION);
 
-/// Each cluster has one namespace in a repository, whose name begins with this.
+/// Prefix of a cluster's namespace in a repository. Each cluster has one namespace.
 pub const NAMESPACE_PREFIX: &str = "cluster-";
-/// A Chainfire backup.
+/// Name of the file that holds the Chainfire backup.
 pub const CHAINFIRE_FILE: &str = "chainfire";
-/// Followed by a file's path in the data directory.
+/// Prefix for files from a node's data directory. The rest of the name is the file's path in that directory.
 pub const NODE_FILE_PREFIX: &str = "node/";
-/// The paths under which the certificate and key of the public name are backed up and restored.
+/// Paths under which the TLS certificate and key of the cluster's public name are backed up and restored.
 pub const PUBLIC_CERTIFICATE_FILES: [&str; 2] = ["pki/public-name.crt", "pki/public-name.key"];
 
-/// The name of the FlareDB backup of a keyspace.
+/// Returns the file name of the FlareDB backup of `keyspace`.
 #[must_use]
 pub fn database_file(keyspace: u32) -> String {
     format!("database/{keyspace}")
 }
 
-/// The description in a backup's manifest.
+/// The metadata stored in a cluster backup's manifest.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Metadata {
-    /// [`VERSION`].
+    /// The format version; see [`VERSION`].
     pub version: u32,
-    /// The target that it was written to.
+    /// Name of the target that the backup was written to.
     pub target: String,
-    /// When it was started, in milliseconds since the Unix epoch.
+    /// Start time in milliseconds since the Unix epoch.
     pub created_at_ms: i64,
-    /// Free text.
     pub description: String,
-    /// Whether the schedule took it.
+    /// Whether the schedule took the backup.
     pub scheduled: bool,
-    /// Whether VM disks and volumes were asked for.
+    /// Whether VM disks and volumes were requested.
     pub disks: bool,
     /// The text of each control-plane node's spec, by node name.
     pub specs: BTreeMap<String, String>,
     /// The nodes that run VMs.
     pub compute_nodes: Vec<String>,
-    /// The databases that it holds, by keyspace.
+    /// Names of the included databases, by keyspace.
     pub databases: BTreeMap<u32, String>,
     /// Whether the cluster has volumes in Ceph.
     pub has_rbd_volumes: bool,
     /// What could not be backed up, and why.
     pub omitted: Vec<String>,
-    /// When it was last read back, and whether it was intact then.
+    /// Time of the last verification in Unix milliseconds, and whether the backup was intact.
     pub verification: Option<(i64, bool)>,
 }
 
-/// Why a manifest cannot be used.
+/// Errors from parsing a manifest's metadata.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum MetadataError {
-    /// A newer build wrote it.
+    /// The manifest was written in a newer format.
     #[error(transparent)]
     Version(#[from] VersionError),
-    /// It is something else.
+    /// The manifest does not describe a cluster backup.
     #[error("`{0}` is not a cluster backup")]
     Invalid(String),
 }
@@ -77,19 +77,19 @@ fn rfc3339(unix_ms: i64) -> String {
 }
 
 impl Metadata {
-    /// Reads the metadata of the backup `id`.
+    /// Parses the metadata of the backup `id`.
     pub fn parse(id: &str, fields: &Value) -> Result<Self, MetadataError> {
         FORMAT.check(id, fields["version"].as_u64().unwrap_or(1))?;
         Self::deserialize(fields).map_err(|_| MetadataError::Invalid(id.to_owned()))
     }
 
-    /// Whether its last verification found damage.
+    /// Returns whether the last verification found corruption.
     #[must_use]
     pub const fn is_corrupt(&self) -> bool {
         matches!(self.verification, Some((_, false)))
     }
 
-    /// The backup as the API shows it.
+    /// Converts the metadata into the API representation of the backup.
     #[must_use]
     pub fn summary(&self, id: &str, stored_bytes: u64) -> ClusterBackup {
         let state = match self.verification {
@@ -116,31 +116,33 @@ impl Metadata {
     }
 }
 
-/// The name of the [`Handover`] in PlasmaVMC's data directory, and the context that its target is sealed for.
+/// File name of the [`Handover`] in PlasmaVMC's data directory. Also used as the encryption context when
+/// sealing [`Handover::target`].
 pub const HANDOVER_FILE: &str = "cluster-restore.json";
 
-/// What `hearth cluster restore` leaves for PlasmaVMC, which restores the images and disks.
+/// The file that `hearth cluster restore` writes for PlasmaVMC, which then restores the images and disks.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Handover {
-    /// [`VERSION`].
+    /// The format version; see [`VERSION`].
     pub version: u32,
-    /// Tells this restore from earlier ones.
+    /// Unique id that distinguishes this restore from earlier ones.
     pub id: String,
     /// The backup's id.
     pub backup: String,
     /// When the backup was started, in milliseconds since the Unix epoch.
     pub created_at_ms: i64,
-    /// The size of each of its files.
+    /// Size of each file in the backup, by name.
     pub files: BTreeMap<String, u64>,
-    /// Where the repository is now, and its secrets: a sealed [`crate::backups::BackupTargetCreate`].
+    /// The repository's current location and secrets, as a sealed [`crate::backups::BackupTargetCreate`].
     pub target: String,
-    /// The node that takes over the VMs and volumes of all others, which are deleted.
+    /// If set, this node takes over the VMs and volumes of all other nodes, and those nodes are deleted.
     pub move_to: Option<String>,
-    /// Shared and RBD volumes have survived, and must not be overwritten.
+    /// Whether the shared and RBD volumes are still intact and must not be overwritten.
     pub keep_shared_volumes: bool,
-    /// In a drill: the first node. Shared and RBD volumes become local ones, on this node if no VM has them.
+    /// Set to the first node in a restore drill. Shared and RBD volumes are then restored as local volumes,
+    /// on this node unless they are attached to a VM.
     pub drill_node: Option<String>,
-    /// What the command itself could not restore.
+    /// Items that `hearth cluster restore` itself could not restore.
     pub not_restored: Vec<String>,
 }

@@ -1,4 +1,4 @@
-//! Backups of the whole cluster: REST types, the client's calls, and the stored format.
+//! Backups of the whole cluster: REST types, client calls and the stored format.
 
 pub mod format;
 mod rest;
@@ -8,17 +8,17 @@ use utoipa::ToSchema;
 
 use crate::backups::BackupRetention;
 
-/// Request for a cluster backup.
+/// Parameters for creating a cluster backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct ClusterBackupCreate {
-    /// Name of the backup target. Default: the only one.
+    /// Name of the backup target. Default: the cluster's only target.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub target: Option<String>,
     /// Whether to include the disks of all VMs, and all volumes.
     pub disks: bool,
-    /// Free text.
+    /// A free-form description.
     #[schema(max_length = 1024)]
     pub description: String,
 }
@@ -27,32 +27,32 @@ pub struct ClusterBackupCreate {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct ClusterBackup {
-    /// Its id.
+    /// Id of the backup.
     pub id: String,
-    /// The target that holds it.
+    /// Name of the target that stores the backup.
     pub target: String,
-    /// When it was started, in RFC 3339 format.
+    /// Start time (RFC 3339).
     pub created_at: String,
-    /// Free text.
+    /// A free-form description.
     pub description: String,
-    /// Whether the schedule took it. Retention deletes only such backups.
+    /// Whether the schedule took the backup. Retention deletes only scheduled backups.
     pub scheduled: bool,
-    /// Whether it includes VM disks and volumes.
+    /// Whether the backup includes VM disks and volumes.
     pub disks: bool,
-    /// The control-plane nodes whose specs it holds.
+    /// The control-plane nodes whose specs are included.
     pub nodes: Vec<String>,
-    /// The databases that it holds.
+    /// The databases that are included.
     pub databases: Vec<String>,
-    /// Its compressed size, including data that it shares with other backups.
+    /// Compressed size, including data shared with other backups.
     pub stored_bytes: u64,
     /// What could not be backed up, and why.
     pub omitted: Vec<String>,
     /// `unverified`, `ok`, `partial` (intact, but something is omitted) or `corrupt`.
     pub state: String,
-    /// When it was last read back, in RFC 3339 format.
+    /// Time of the last verification (RFC 3339).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub verified_at: Option<String>,
-    /// The VMs that can be restored from it one by one, as `PROJECT/NAME`.
+    /// The VMs that can be restored individually from the backup, as `PROJECT/NAME`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub vms: Vec<String>,
 }
@@ -75,21 +75,21 @@ pub struct ClusterBackupList {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct ClusterBackupRun {
-    /// Its id.
+    /// Id of the run.
     pub id: String,
     /// `backup` or `verify`.
     pub kind: String,
     /// The id of the backup.
     pub backup: String,
-    /// The target.
+    /// Name of the target.
     pub target: String,
     /// `running`, `succeeded`, `partial` (the backup omits something) or `failed`.
     pub state: String,
-    /// What it is doing, or did last.
+    /// The current step, or the last step of a finished run.
     pub step: String,
-    /// When it was started, in RFC 3339 format.
+    /// Start time (RFC 3339).
     pub started_at: String,
-    /// Why it failed, or what the backup omits.
+    /// Why the run failed, or what the backup omits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
 }
@@ -102,7 +102,7 @@ pub struct ClusterBackupSchedule {
     /// A cron expression in UTC, or a word such as `daily`.
     #[schema(max_length = 256)]
     pub schedule: String,
-    /// Name of the backup target. Default: the only one.
+    /// Name of the backup target. Default: the cluster's only target.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub target: Option<String>,
     /// Whether to include the disks of all VMs, and all volumes.
@@ -120,7 +120,8 @@ pub struct ClusterBackupStatus {
     /// The schedule, if there is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub schedule: Option<ClusterBackupSchedule>,
-    /// Time of a restore of the cluster (RFC 3339). Nothing older is pruned until the retention is set again.
+    /// Time at which the cluster was restored (RFC 3339). Older backups are not pruned until the retention
+    /// policy is set again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep_all_before: Option<String>,
     /// The next scheduled run, in RFC 3339 format.
@@ -129,7 +130,7 @@ pub struct ClusterBackupStatus {
     /// When the last complete backup was started, in RFC 3339 format.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_success_at: Option<String>,
-    /// Whether a scheduled backup since then has failed, or is more than six hours late.
+    /// Whether a scheduled backup has failed since `last_success_at`, or is more than six hours late.
     pub overdue: bool,
     /// The last ten runs, newest first.
     pub runs: Vec<ClusterBackupRun>,
@@ -150,16 +151,16 @@ pub struct ClusterRestore {
     pub not_restored: Vec<String>,
 }
 
-/// Something whose data is still to be restored.
+/// A resource whose data has not been restored yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct PendingRestore {
-    /// What it is, such as `VM default/web`.
+    /// Kind and name of the resource, such as `VM default/web`.
     pub name: String,
-    /// The node that must be up for it. Absent if any node will do.
+    /// The node that must be up to restore the resource. Absent if any node can be used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
-    /// Why the last attempt failed. It is retried.
+    /// Why the last attempt failed. The restore is retried automatically.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
 }

@@ -1,4 +1,4 @@
-//! The client's calls for cluster backups.
+//! Client calls for cluster backups.
 
 use reqwest::Method;
 
@@ -12,7 +12,6 @@ use crate::rest::{ClientError, PlasmaClient};
 const BACKUPS: &str = "/v1/cluster/backups";
 const SCHEDULE: &str = "/v1/cluster/backup-schedule";
 
-/// Every call fails with a [`ClientError`].
 impl PlasmaClient {
     /// Starts a backup of the whole cluster.
     pub async fn create_cluster_backup(
@@ -41,7 +40,7 @@ impl PlasmaClient {
         self.remove(&format!("{BACKUPS}/{}", path_segment(id))).await
     }
 
-    /// Starts reading a cluster backup back.
+    /// Starts verifying a cluster backup by reading it back.
     pub async fn verify_cluster_backup(&self, id: &str) -> Result<ClusterBackupRun, ClientError> {
         let path = format!("{BACKUPS}/{}/verify", path_segment(id));
         self.change("the run", self.rest.request(Method::POST, &path))
@@ -79,7 +78,7 @@ impl PlasmaClient {
         self.remove(SCHEDULE).await
     }
 
-    /// Gets the progress of the restore that this cluster came from.
+    /// Gets the progress of the restore that created this cluster.
     pub async fn cluster_restore(&self) -> Result<ClusterRestore, ClientError> {
         self.call(
             "the restore",
