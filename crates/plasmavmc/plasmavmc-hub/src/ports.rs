@@ -1,4 +1,4 @@
-//! A VM's ports in the agent protocol.
+//! Converts a VM's network ports to NICs of the agent protocol.
 
 use plasmavmc_client::agent::{self, Nic};
 use plasmavmc_core::NetworkMode;
@@ -8,8 +8,10 @@ use plasmavmc_store::records::VmRecord;
 use crate::config::PlasmaConfig;
 use crate::firewall::ids;
 
-/// On routed networks the gateway is also the resolver (the agent relays to FlashDNS). In QEMU's user-mode network the
-/// hypervisor assigns the guest's addresses.
+/// Builds the agent's description of one port.
+///
+/// On routed networks the gateway is also the resolver (the agent relays queries to FlashDNS). In QEMU's
+/// user-mode network the hypervisor assigns the guest's addresses, so the gateway and resolvers stay empty.
 pub(super) fn nic(vm: &VmRecord, port: &Port, config: &PlasmaConfig) -> Nic {
     let routed = vm.placed.network_mode == NetworkMode::Routed;
     let private = port.network.as_ref();
@@ -54,6 +56,7 @@ pub(super) fn nic(vm: &VmRecord, port: &Port, config: &PlasmaConfig) -> Nic {
             .map(u32::from)
             .collect(),
         unfiltered: options.bridged.unfiltered,
+        // The primary NIC's security groups are sent in the VM's spec instead.
         security_groups: match port.index {
             0 => Vec::new(),
             _ => ids(vm.project_id, &port.security_groups),

@@ -1,4 +1,4 @@
-//! The gRPC face of the hub: who is this, then hand over.
+//! The hub's gRPC service. Each handler authenticates the caller and then delegates to the hub.
 
 use std::pin::Pin;
 
@@ -18,12 +18,12 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::{Hub, TO_AGENT_QUEUE, console, session};
 
-/// The service as tonic wants it.
+/// Wraps the hub to implement the gRPC service traits.
 pub(super) struct Service(pub(super) Hub);
 
 pub(super) type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// Who calls, from the certificate.
+/// Authenticates the caller by its TLS client certificate.
 pub(super) fn actor_of<T>(hub: &Hub, request: &Request<T>) -> Result<Actor, Status> {
     let missing = || {
         ApiError::new(ErrorKind::Unauthenticated, "a node certificate is required")
@@ -33,7 +33,7 @@ pub(super) fn actor_of<T>(hub: &Hub, request: &Request<T>) -> Result<Actor, Stat
     Ok(hub.0.authorizer.authenticate_peer(peer).map_err(ApiError::from)?)
 }
 
-/// The node of an agent.
+/// Authenticates the caller as a node agent and returns the node's name.
 pub(super) fn node_of<T>(hub: &Hub, request: &Request<T>) -> Result<Name, Status> {
     let actor = actor_of(hub, request)?;
     actor.node().cloned().ok_or_else(|| {
@@ -51,6 +51,8 @@ impl AgentHub for Service {
         request: Request<Streaming<AgentMessage>>,
     ) -> Result<Response<Self::SessionStream>, Status> {
         let node = node_of(&self.0, &request)?;
+        // Record which server holds this node's session, so that other servers can relay requests to the
+        // agent.
         if let Some(address) = self.0.0.reach.address {
             self.0
                 .0
@@ -62,7 +64,7 @@ impl AgentHub for Service {
         let (to_agent, messages) = mpsc::channel(TO_AGENT_QUEUE);
         let hub = self.0.clone();
         let inbound = request.into_inner();
-        // The answer begins at once: the agent may wait for it before it says hello.
+        // Return the response stream immediately: the agent may wait for it before it sends `Hello`.
         self.0
             .0
             .tasks
@@ -114,7 +116,8 @@ impl AgentHub for Service {
         let failed = |error: std::io::Error| Status::from(ApiError::internal("reading the image", error));
         let own = images.files.read(&request.sha256, request.offset).await;
         let Some(bytes) = own.map_err(failed)? else {
-            // What a server asks is not passed on: it would go round.
+            // Only an agent's request is forwarded to other servers. Forwarding a server's request could
+            // loop.
             if !is_server && let Some(chunks) = images.elsewhere(&request).await.map_err(ApiError::from)? {
                 return Ok(Response::new(Box::pin(chunks)));
             }

@@ -1,17 +1,17 @@
-//! One agent's session.
+//! The hub's side of one agent session.
 //!
 //! ```text
 //! agent                               hub
-//!   Hello  ──────────────────────────>  certificate and name agree, protocol and release fit, node registered
+//!   Hello  ──────────────────────────>  checks name, protocol and release; registers the node
 //!   <─────────────────────────  Welcome
-//!   <──────────────────────── Firewall    the security groups that matter to the VMs that follow
-//!   <─────────────────────── FullSync(R)  everything assigned at revision R; what does not fit into
-//!   <───────────────────────── Delta(R)   MAX_SYNC_BYTES follows in deltas of the same revision
-//!   Inventory, Observed, ... ────────>  accepted by epoch, one transaction each
-//!   <──────────────────────── Delta(>R)  by watch
+//!   <──────────────────────── Firewall    the security groups used by the node's VMs
+//!   <─────────────────────── FullSync(R)  all assignments at revision R; those that exceed
+//!   <───────────────────────── Delta(R)   MAX_SYNC_BYTES follow in deltas of the same revision
+//!   Inventory, Observed, ... ────────>  checked against the VM's epoch, one transaction each
+//!   <──────────────────────── Delta(>R)  later changes, from a Chainfire watch
 //! ```
 //!
-//! Anything that goes wrong ends the stream; the agent comes back and both sides say everything again.
+//! Any error ends the stream. The agent then reconnects, and both sides resend their full state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -42,20 +42,20 @@ use crate::host_network::Leases;
 use crate::host_networks::Current;
 use crate::{Connected, Hub, ToAgent, lock, send};
 
-/// The version of the agent's protocol that this server speaks.
+/// The version of the agent protocol that this server speaks.
 const PROTOCOL: u32 = 1;
-/// How long an agent may take to say hello.
+/// How long to wait for the agent's `Hello`.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Largest set of assignments in one message: gRPC clients take 4 MiB unless told otherwise.
+/// Maximum size of the assignments or security groups in one message. gRPC clients accept 4 MiB by default.
 const MAX_SYNC_BYTES: usize = 2 << 20;
 
-/// Most volumes in one message.
+/// Maximum number of volume tasks in one message of the initial sync.
 const MAX_WORK: usize = 1000;
-/// Most storage tasks that a node has at once; the others follow as these end.
+/// Maximum number of storage tasks sent to a node at a time. The rest are sent as these finish.
 const MAX_STORAGE_TASKS: usize = 4096;
 
-/// A revision as the protocol carries it.
+/// Converts a Chainfire revision to the protocol's unsigned form.
 fn told(revision: i64) -> u64 {
     u64::try_from(revision).unwrap_or(0)
 }
@@ -86,7 +86,7 @@ enum Ended {
 }
 
 impl Ended {
-    /// What the agent is told as the stream ends.
+    /// Returns the gRPC status that the agent receives when the stream ends.
     fn status(&self) -> Status {
         let text = chain(self);
         match self {
@@ -101,16 +101,16 @@ struct Session {
     hub: Hub,
     node: Name,
     to_agent: ToAgent,
-    /// The agent's incarnation.
+    /// The agent's incarnation ID, which is stored with each of its reports.
     reporter: String,
     hello: Hello,
-    /// Highest revision that the agent was told of.
+    /// The highest assignment revision sent to the agent.
     revision: i64,
-    /// The revision of the work on volumes that it was told of first.
+    /// The revision of the initial list of volume tasks. The watch on these tasks starts after it.
     work_revision: i64,
-    /// The security groups of each VM that it was told of.
+    /// The security groups of each VM sent to the agent, by VM ID.
     groups: BTreeMap<String, Vec<GroupId>>,
-    /// What it was told of security groups.
+    /// The version of each security group that the agent has received.
     told_groups: Told,
     host_networks: watch::Receiver<Current>,
     leases: Leases,
@@ -118,7 +118,7 @@ struct Session {
     edge_plan: Option<agent::EdgePlan>,
 }
 
-/// Runs a session to its end.
+/// Runs a session until it ends, then unregisters it and sends the reason to the agent.
 pub(super) async fn run(hub: Hub, node: Name, mut inbound: Streaming<AgentMessage>, to_agent: ToAgent) {
     static NEXT: AtomicU64 = AtomicU64::new(1);
     let number = NEXT.fetch_add(1, Ordering::Relaxed);
@@ -130,6 +130,7 @@ pub(super) async fn run(hub: Hub, node: Name, mut inbound: Streaming<AgentMessag
     };
     {
         let mut sessions = lock(&hub.0.sessions);
+        // A newer session of this node may have replaced the entry, and must stay registered.
         if sessions.get(&node).is_some_and(|now| now.session == number) {
             sessions.remove(&node);
         }
@@ -142,7 +143,8 @@ pub(super) async fn run(hub: Hub, node: Name, mut inbound: Streaming<AgentMessag
         Ended::Closed | Ended::Stopping => tracing::info!(%node, why = %ended, "agent session ended"),
         _ => tracing::warn!(%node, why = %chain(&ended), "agent session ended"),
     }
-    // A full queue means that the agent does not read: it will notice the end of the stream instead.
+    // If the queue is full, the agent is not reading. It will see the end of the stream instead of this
+    // status.
     let _ = to_agent.try_send(Err(ended.status()));
 }
 
@@ -182,6 +184,7 @@ async fn talk(
     }
 }
 
+/// Waits for the agent's `Hello` and checks that it matches the certificate and that the agent is compatible.
 async fn hello(inbound: &mut Streaming<AgentMessage>, node: &Name) -> Result<Hello, Ended> {
     let first = tokio::time::timeout(HELLO_TIMEOUT, inbound.message())
         .await
@@ -213,11 +216,12 @@ async fn hello(inbound: &mut Streaming<AgentMessage>, node: &Name) -> Result<Hel
     Ok(hello)
 }
 
-/// A value that cannot be: sessions end by an error only.
+/// An uninhabited type: `serve` only ever returns an error.
 enum Never {}
 
 impl Session {
-    /// Registers the node, makes this its session, and tells the agent everything.
+    /// Registers the node, replaces any older session of the node, and sends the agent its full desired
+    /// state.
     async fn welcome(&mut self, number: u64, replaced: &CancellationToken) -> Result<(), Ended> {
         let status = self.hello.status.clone().unwrap_or_default();
         if self.hub.identity().is_drill()
@@ -228,7 +232,7 @@ impl Session {
                     .to_owned(),
             ));
         }
-        // Such an agent would send guests' traffic in the clear.
+        // An agent that reports no network status cannot encrypt, and would send guest traffic in the clear.
         if status.network.is_none()
             && status.network_mode == "routed"
             && self.hub.0.store.overlay().await?.value.encrypted
@@ -237,7 +241,8 @@ impl Session {
                 "the overlay is encrypted, and this agent cannot encrypt; upgrade it".to_owned(),
             ));
         }
-        // The agent has reported its holdings before this session.
+        // After a Chainfire restore, mark this node as heard from. Its agent has already reported its
+        // holdings before opening this session.
         self.hub.0.store.cluster(Some(&self.node)).await?;
         self.register(&status).await?;
         let connected = Connected {
@@ -273,7 +278,8 @@ impl Session {
             .iter()
             .map(|vm| convert::assignment(vm, &self.node, &self.hub.0.config))
             .collect();
-        // Also where nothing of it is left any more: that it is gone may have been said to nobody.
+        // Send a removal for every evicted VM, even if the node has already deleted it: the report of that
+        // deletion may never have reached a server.
         let evicted = self.hub.0.store.all_evicted(&self.node).await?;
         all.extend(
             evicted
@@ -281,7 +287,7 @@ impl Session {
                 .map(|(vm, one)| convert::removal(*vm, one.epoch, one)),
         );
         if self.keeps_security_groups() {
-            // Before anything is known, everybody would be shut out.
+            // Wait for the firewall cache to load. Groups from an empty cache would block the VMs' traffic.
             let known = self
                 .hub
                 .0
@@ -314,7 +320,8 @@ impl Session {
         Ok(())
     }
 
-    /// Sends the bridged networks and the overlay, as soon as they are known, to an agent that has a use for them.
+    /// Waits until the bridged networks and the overlay are loaded, then sends them if the agent supports
+    /// host networks.
     async fn send_host_networks(&mut self) -> Result<(), Ended> {
         let current =
             (self.host_networks.wait_for(Option::is_some).await.ok()).and_then(|current| current.clone());
@@ -350,7 +357,7 @@ impl Session {
             .any(|feature| feature == SECURITY_GROUPS)
     }
 
-    /// Notes which security groups matter to this node.
+    /// Updates the record of which security groups this node's VMs use.
     fn note_groups(&mut self, upserts: &[agent::Assignment], removed_vm_ids: &[String]) {
         for vm in removed_vm_ids {
             self.groups.remove(vm);
@@ -364,7 +371,8 @@ impl Session {
         }
     }
 
-    /// Tells what has changed of the security groups that matter to this node, or all of it.
+    /// Sends the changes to the security groups that this node needs. With `full`, the message is marked as
+    /// complete and is sent even if it is empty.
     async fn tell_groups(&mut self, full: bool) -> Result<(), Ended> {
         if !self.keeps_security_groups() {
             return Ok(());
@@ -410,7 +418,7 @@ impl Session {
         self.tell(hub_message::Kind::VolumeWork(work)).await
     }
 
-    /// Work that has been given to this node, changed or taken back.
+    /// Sends the volume tasks that were assigned to this node, changed or withdrawn.
     async fn work_changed(&self, events: &[WatchEvent]) -> Result<(), Ended> {
         let (mut work, mut removed): (Vec<VolumeRecord>, Vec<String>) = Default::default();
         for event in events {
@@ -450,7 +458,7 @@ impl Session {
         Ok(())
     }
 
-    /// Tells of changes up to `self.revision`.
+    /// Sends the assignment changes up to `self.revision`.
     async fn tell_delta(
         &self,
         upserts: Vec<agent::Assignment>,
@@ -464,6 +472,8 @@ impl Session {
         self.tell(hub_message::Kind::Delta(delta)).await
     }
 
+    /// Handles the agent's messages and forwards changes to it until an error ends the session. The watches
+    /// start just after the revisions of the initial sync, so no change is missed.
     async fn serve(mut self, inbound: &mut Streaming<AgentMessage>) -> Result<Never, Ended> {
         let prefix = keys::assigned_to(&self.node);
         let mut watcher = self.hub.0.store.client().watch(prefix, self.revision + 1);
@@ -482,7 +492,7 @@ impl Session {
             .client()
             .watch(tasks_of(self.node.as_str()), self.revision + 1);
         let mut firewall = self.hub.0.firewall.subscribe();
-        // What has happened since the greeting counts, too.
+        // Pick up firewall changes made between the initial sync and this subscription.
         firewall.mark_changed();
         let mut edge = self.hub.0.edge.subscribe();
         edge.mark_changed();
@@ -514,7 +524,7 @@ impl Session {
                 },
                 Ok(()) = edge.changed() => self.send_edge_plan().await?,
                 Ok(()) = self.host_networks.changed() => self.send_host_networks().await?,
-                // It cannot end before the hub does.
+                // The sender lives as long as the hub, so this channel never closes.
                 Ok(()) = firewall.changed() => self.tell_groups(false).await?,
             }
         }
@@ -573,7 +583,8 @@ impl Session {
                 Ok(())
             }
             Some(agent_message::Kind::Hello(_)) => Err(Ended::Refused("duplicate hello".to_owned())),
-            // This server sends no actions. `None` is a message of a newer agent, which also says what matters in the old way.
+            // This server sends no actions, so it ignores their results. `None` is a message kind that only a
+            // newer agent knows; such an agent also reports everything essential in the older kinds.
             Some(agent_message::Kind::ActionResult(_)) | None => Ok(()),
         }
     }
@@ -589,7 +600,8 @@ impl Session {
                 .migration_reported(&self.node, vm, &report, now_ms())
                 .await?;
             if passage.arriving {
-                // It says nothing about the VM, which is elsewhere.
+                // The report comes from the migration's target. The VM still runs on the source, so its
+                // observed state is not updated.
                 return if concerned {
                     Ok(())
                 } else {
@@ -597,7 +609,8 @@ impl Session {
                 };
             }
         }
-        // First, so that whoever sees a rollback or clone end finds the VM free for the next request.
+        // Store the snapshot report first, so that a client that sees a rollback or clone finish also finds
+        // the VM free for its next request.
         if let Some(report) = &seen.snapshots {
             let store = &self.hub.0.store;
             store
@@ -628,7 +641,11 @@ impl Session {
         Ok(())
     }
 
-    /// What was taken away from this node is removed there; anything else is left to people.
+    /// Handles a report about a VM that is not assigned to this node.
+    ///
+    /// If the VM was evicted from the node, the agent is told to delete its leftovers. The epoch check keeps
+    /// that removal from hitting a newer instance. Any other VM is only unassigned, and its data is left for
+    /// an operator.
     async fn not_assigned(&self, vm: VmId, seen: &agent::Observed) -> Result<(), Ended> {
         let store = &self.hub.0.store;
         let evicted = store.evicted(&self.node, vm).await?;
@@ -654,7 +671,8 @@ impl Session {
             match event {
                 WatchEvent::Put { kv, .. } => {
                     if let Some(vm) = self.assignment(kv).await? {
-                        // A batch may hold several versions of one assignment; what is read now is the newest.
+                        // A batch may hold several versions of one assignment. The record that was just read
+                        // is the newest.
                         upserts.retain(|known| known.vm_id != vm.vm_id);
                         upserts.push(vm);
                     }
@@ -663,7 +681,8 @@ impl Session {
                     if let Some(id) = keys::last::<VmId>(key) {
                         let vm = id.to_string();
                         upserts.retain(|known| known.vm_id != vm);
-                        // What has moved on is removed at once: its disks are elsewhere.
+                        // A VM that moved to another node is removed from this one immediately, because its
+                        // disks are now on the other node.
                         let evicted = self.hub.0.store.evicted(&self.node, id).await?;
                         match evicted {
                             Some(evicted) => upserts.push(convert::removal(id, evicted.epoch, &evicted)),
@@ -675,6 +694,7 @@ impl Session {
         }
         self.revision = revision;
         self.hub.0.store.fail_points().reach("assign.telling").await;
+        // Send the security groups before the assignments that refer to them.
         self.note_groups(&upserts, &removed);
         self.tell_groups(false).await?;
         let mut parts = convert::in_parts(upserts, MAX_SYNC_BYTES).into_iter();

@@ -1,4 +1,4 @@
-//! Storage tasks, disk moves and replication in the agent protocol.
+//! Converts storage tasks, disk moves and replication settings to the agent protocol.
 
 use plasmavmc_client::agent::{self, storage_task::Kind};
 use plasmavmc_store::records::VmRecord;
@@ -48,7 +48,8 @@ pub(crate) fn task(record: TaskRecord) -> agent::StorageTask {
 
 pub(crate) fn disk_plan(vm: &VmRecord) -> agent::DiskPlan {
     let disks = &vm.disks;
-    // Disks that still wait for their data must not replace a replica. A VM that still runs before an overwrite has its own.
+    // Disks that are still waiting for their data must not overwrite a replica. A VM that is on hold but
+    // still running has not been overwritten yet, so its disks hold valid data.
     let has_data = vm.hold.is_none() || vm.desired == plasmavmc_core::Desired::Running;
     let replication = disks
         .replication

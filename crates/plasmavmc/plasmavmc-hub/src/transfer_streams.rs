@@ -24,7 +24,7 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::service::{Answers, Service, actor_of, node_of};
 use crate::{ANSWER_TIMEOUT, Forget, Hub, MAX_MESSAGE_BYTES, lock};
 
-/// Frames waiting to be sent; each has up to 4 MiB.
+/// Number of frames that can wait to be sent. Each frame is up to 4 MiB.
 const QUEUE: usize = 2;
 
 /// Both directions of a transfer. Dropping it cancels the transfer.
@@ -33,7 +33,7 @@ pub struct Pipe {
     pub from_agent: Streaming<TransferFrame>,
 }
 
-/// A transfer that waits for its agent.
+/// A transfer that is waiting for the node's agent to attach.
 pub(super) struct Waiting {
     node: Name,
     pipe: oneshot::Sender<Pipe>,
@@ -83,7 +83,7 @@ impl Hub {
         let mut client = DiskTransferClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
         let (to_agent, queue) = mpsc::channel(QUEUE);
         let kind = Some(Frame::Relay(node.to_string()));
-        // The queue is empty and its receiver is held here.
+        // Cannot fail: the queue is empty and its receiver is still held here.
         let _ = to_agent.try_send(TransferFrame { kind });
         let response = timeout(ANSWER_TIMEOUT, client.relay(ReceiverStream::new(queue))).await;
         let response = response.map_err(|_| unreachable(node, "its server did not respond in time"))?;
@@ -109,7 +109,8 @@ async fn forward(mut from: Streaming<TransferFrame>, to: mpsc::Sender<TransferFr
     }
 }
 
-/// Carries frames both ways until the agent closes its stream, which it does once the other side has closed its own.
+/// Forwards frames in both directions until the agent closes its stream, which it does once the requester has
+/// closed its own.
 async fn relay(hub: &Hub, node: &Name, inbound: Streaming<TransferFrame>, out: mpsc::Sender<TransferFrame>) {
     match hub.open_direct(node).await {
         Ok(pipe) => {
@@ -146,6 +147,7 @@ impl DiskTransfer for Service {
         };
         let unknown = || Status::not_found("no such transfer is waiting for this node");
         let mut transfers = lock(&self.0.0.transfers);
+        // An agent may only attach to a transfer that was opened for its own node.
         let ours = transfers.get(&id).is_some_and(|waiting| waiting.node == node);
         let waiting = ours
             .then(|| transfers.remove(&id))

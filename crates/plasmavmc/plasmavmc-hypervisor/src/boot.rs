@@ -1,4 +1,4 @@
-//! Direct kernel boot, for machines without a firmware that could find a kernel on the disk.
+//! Direct kernel boot, for machines that have no firmware to load a kernel from the disk.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -7,16 +7,16 @@ use serde::{Deserialize, Serialize};
 
 use crate::{HypervisorError, MachineSpec};
 
-/// The kernel of all guests of a backend.
+/// The kernel that all guests of a backend boot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Boot {
-    /// The kernel: an ELF `vmlinux`, or a bzImage where the hypervisor takes one.
+    /// The kernel image: an ELF `vmlinux`, or a bzImage if the hypervisor supports it.
     pub kernel: PathBuf,
-    /// Its initial file system, if it needs one.
+    /// The initial RAM disk, if the kernel needs one.
     #[serde(default)]
     pub initrd: Option<PathBuf>,
-    /// Its command line. Must name the root file system and the console `ttyS0`.
+    /// The kernel command line. It must name the root file system and the console `ttyS0`.
     #[serde(rename = "boot_args", default = "default_args")]
     pub args: String,
 }
@@ -39,7 +39,8 @@ impl Boot {
     }
 }
 
-/// A file of the settings must be there now: a node that cannot start a guest says so at its own start.
+/// Checks that a configured file has an absolute path and can be opened, so that a misconfigured node fails
+/// at startup rather than when it first starts a guest.
 pub(crate) fn check_file(file: &Path, hypervisor: &str) -> Result<(), HypervisorError> {
     if !file.is_absolute() {
         return Err(HypervisorError::Invalid(format!(

@@ -1,4 +1,4 @@
-//! What can go wrong with a machine, in the words of whoever has to act on it.
+//! The error type of this crate. Its messages are written for the operator who has to act on them.
 
 use std::io;
 use std::path::PathBuf;
@@ -6,100 +6,82 @@ use std::path::PathBuf;
 /// Failure of an operation on a machine.
 #[derive(Debug, thiserror::Error)]
 pub enum HypervisorError {
-    /// A value of the specification cannot be used.
+    /// The specification contains an unusable value.
     #[error("invalid machine specification: {0}")]
     Invalid(String),
     /// No backend of that name is registered.
     #[error("no hypervisor `{name}` on this node; it has {known}")]
     Unknown {
-        /// The name that was asked for.
         name: String,
-        /// What is registered, comma separated.
+        /// The registered names, separated by commas.
         known: String,
     },
-    /// A start was asked for while a process of this machine runs.
+    /// A start was requested while the machine's process is running.
     #[error("machine `{0}` is already running")]
     AlreadyRunning(String),
-    /// The machine is not in a state for this.
+    /// The machine's state does not allow the requested action.
     #[error("machine `{machine}` is {state}: it cannot {act}")]
     WrongState {
-        /// Which machine.
         machine: String,
-        /// What it is.
         state: &'static str,
-        /// What was asked of it.
+        /// The requested action, as a verb phrase.
         act: &'static str,
     },
-    /// Something else is using the disks; the same request may succeed later.
+    /// Another operation is using the disks. The same request may succeed later.
     #[error("{0}")]
     Busy(&'static str),
-    /// This hypervisor has no such thing.
+    /// The hypervisor does not support the operation.
     #[error("{hypervisor} cannot {what}")]
     Unsupported {
-        /// Its name.
         hypervisor: &'static str,
-        /// What was asked, and what to do instead.
+        /// The requested operation, and what to do instead.
         what: String,
     },
-    /// The hypervisor's own interface refused a request.
+    /// The hypervisor's API rejected a request.
     #[error("{program} refused `{request}`: {message}")]
     Refused {
-        /// Its name.
         program: &'static str,
-        /// What was sent, in short.
+        /// A summary of the request.
         request: String,
-        /// Its own words.
+        /// The hypervisor's error message.
         message: String,
     },
-    /// The image is not safe or not usable as a base.
+    /// The image is unsafe or unusable as a base image.
     #[error("image `{path}` is refused: {reason}")]
-    BadImage {
-        /// The file.
-        path: PathBuf,
-        /// Why.
-        reason: String,
-    },
-    /// A host program ended badly.
+    BadImage { path: PathBuf, reason: String },
+    /// A program on the host failed.
     #[error("{program} failed: {message}")]
     Program {
-        /// Its name.
         program: &'static str,
-        /// Its own message, or how it ended.
+        /// The program's error message, or its exit status.
         message: String,
     },
-    /// The monitor of a running machine did not answer as it should.
+    /// The monitor of a running machine failed or sent an unexpected response.
     #[error("monitor of the machine: {0}")]
     Monitor(String),
-    /// Something took longer than its limit.
+    /// An operation timed out.
     #[error("{what} took longer than {limit_ms} ms")]
-    Timeout {
-        /// What was being done.
-        what: &'static str,
-        /// The limit.
-        limit_ms: u64,
-    },
-    /// A merge or copy would take the space that guests and the cluster's stores need.
+    Timeout { what: &'static str, limit_ms: u64 },
+    /// A merge or copy would use the space reserved for guests and the cluster's stores.
     #[error(
         "not enough space for `{path}`: {} MiB are free, and it needs at least {} MiB including the reserve; free space on that file system",
         .free_bytes >> 20,
         (.needed_bytes + crate::space::RESERVE_BYTES).div_ceil(1 << 20)
     )]
     NoSpace {
-        /// What was to be written.
+        /// The file being written.
         path: PathBuf,
-        /// The free space of its file system.
+        /// The free space on that file's file system.
         free_bytes: u64,
-        /// What remains to be written, as far as that is known.
+        /// The number of bytes still to be written, if known.
         needed_bytes: u64,
     },
-    /// The operating system refused.
+    /// A file or process operation failed.
     #[error("cannot {action} `{path}`")]
     Io {
-        /// What was being done, as a verb.
+        /// The failed action, as a verb.
         action: &'static str,
-        /// To which file.
         path: PathBuf,
-        /// Why not.
         #[source]
         source: io::Error,
     },
@@ -111,7 +93,7 @@ impl HypervisorError {
         move |source| Self::Io { action, path, source }
     }
 
-    /// True when the host's disk is full: retrying soon cannot help, people must act.
+    /// Whether the host's disk is full. Retrying will not help until an operator frees space.
     #[must_use]
     pub fn is_disk_full(&self) -> bool {
         match self {

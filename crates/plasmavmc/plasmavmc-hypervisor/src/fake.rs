@@ -1,9 +1,9 @@
-//! A strict imitation of a hypervisor, for tests of its owners.
+//! A strict fake hypervisor for testing code that manages machines.
 //!
-//! It refuses what the real one refuses (a second start, an invalid specification, a missing image)
-//! and keeps its machines in a [`FakeHost`], so that a second backend over the same host finds them
-//! again, as after the restart of an agent. It is never a fall-back: only this crate's `fake` feature
-//! has it, and only tests switch that on.
+//! It rejects the same requests as a real backend (a second start, an invalid specification, a missing
+//! image). Its machines are stored in a [`FakeHost`], so a second backend on the same host can adopt them, as
+//! happens after an agent restart. It is never used as a fallback: it exists only with this crate's `fake`
+//! feature, which only tests enable.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,9 +20,9 @@ use crate::{
     Inventory, Machine, MachineId, MachineInfo, MachineSpec, PluggedDisk, RunState, VolumeDisk,
 };
 
-/// How often a waiting owner looks again.
+/// How often `changed` polls the machine's state.
 const POLL: Duration = Duration::from_millis(5);
-/// What a guest says when it comes up.
+/// The console output of a guest on each boot.
 const GREETING: &[u8] = b"imitated console\r\n";
 const CONSOLE_BYTES: usize = 4096;
 
@@ -33,9 +33,9 @@ struct FakeMachine {
     state: RunState,
     ended: Option<Ended>,
     resets: u32,
-    /// It was reset while it stood still: it notices when it goes on, and once.
+    /// The machine was reset while paused. Any number of such resets count as one when it resumes.
     fresh: bool,
-    /// Its volumes with their sizes.
+    /// The size of each open volume.
     disks: BTreeMap<DiskId, u64>,
 }
 
@@ -49,12 +49,11 @@ struct State {
     clinging_guests: bool,
 }
 
-/// What survives its backends: the machines of one imaginary host.
+/// The machines of one simulated host. They outlive any backend that uses the host.
 #[derive(Debug, Clone, Default)]
 pub struct FakeHost(Arc<Mutex<State>>);
 
 impl FakeHost {
-    /// An empty host.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
@@ -64,19 +63,19 @@ impl FakeHost {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Number of processes started so far.
+    /// Returns the number of processes started so far.
     #[must_use]
     pub fn starts(&self) -> u32 {
         self.state().starts
     }
 
-    /// Number of resets that a machine has seen.
+    /// Returns the number of resets that the guest has experienced.
     #[must_use]
     pub fn resets(&self, id: &MachineId) -> u32 {
         self.state().machines.get(id).map_or(0, |m| m.resets)
     }
 
-    /// The specification that a live machine was started with.
+    /// Returns the specification that the machine was started with, if it is still running.
     #[must_use]
     pub fn running(&self, id: &MachineId) -> Option<MachineSpec> {
         self.state()
@@ -86,22 +85,22 @@ impl FakeHost {
             .map(|m| m.spec.clone())
     }
 
-    /// Lets the next `count` starts fail.
+    /// Makes the next `count` starts fail.
     pub fn fail_starts(&self, count: u32) {
         self.state().fail_starts = count;
     }
 
-    /// Whether guests ignore the power button.
+    /// Sets whether guests ignore the power button.
     pub fn deaf_guests(&self, deaf: bool) {
         self.state().deaf_guests = deaf;
     }
 
-    /// Whether guests keep disks that they are asked to let go of.
+    /// Sets whether guests ignore requests to release a disk.
     pub fn clinging_guests(&self, clinging: bool) {
         self.state().clinging_guests = clinging;
     }
 
-    /// The volumes that a machine has open.
+    /// Returns the volumes that the machine has open.
     #[must_use]
     pub fn disks(&self, id: &MachineId) -> Vec<DiskId> {
         let state = self.state();
@@ -109,12 +108,12 @@ impl FakeHost {
         machine.map_or_else(Vec::new, |m| m.disks.keys().cloned().collect())
     }
 
-    /// Whether a reset ends the process and starts another one, as Firecracker's does.
+    /// Sets whether a reset replaces the process with a new one, as it does with Firecracker.
     pub fn replace_on_reset(&self, replaces: bool) {
         self.state().replaces = replaces;
     }
 
-    /// A reset has replaced the process of a guest, and nobody has noted it.
+    /// Simulates a reset that replaced the guest's process before the owner could record it.
     pub fn replace(&self, id: &MachineId) {
         let mut state = self.state();
         state.starts += 1;
@@ -126,35 +125,35 @@ impl FakeHost {
         }
     }
 
-    /// The guest switches itself off.
+    /// Simulates the guest powering itself off.
     pub fn power_off(&self, id: &MachineId) {
         if let Some(machine) = self.state().machines.get_mut(id) {
             machine.state = RunState::PoweredOff;
         }
     }
 
-    /// Somebody stops a guest's CPUs behind its owner's back.
+    /// Pauses the guest's vCPUs without its owner's knowledge.
     pub fn freeze(&self, id: &MachineId) {
         if let Some(machine) = self.state().machines.get_mut(id) {
             machine.state = RunState::Paused("paused".to_owned());
         }
     }
 
-    /// A guest that stands still has been reset, and nobody has noted it.
+    /// Simulates a reset of a paused guest that the owner has not recorded.
     pub fn reset_frozen(&self, id: &MachineId) {
         if let Some(machine) = self.state().machines.get_mut(id) {
             machine.fresh = true;
         }
     }
 
-    /// The guest's kernel panics; its process stays.
+    /// Simulates a guest kernel panic. The process keeps running.
     pub fn panic(&self, id: &MachineId) {
         if let Some(machine) = self.state().machines.get_mut(id) {
             machine.state = RunState::Paused("guest-panicked".to_owned());
         }
     }
 
-    /// The process vanishes.
+    /// Simulates a crash of the hypervisor process.
     pub fn crash(&self, id: &MachineId) {
         if let Some(machine) = self.state().machines.get_mut(id) {
             machine.state = RunState::Gone;
@@ -163,7 +162,7 @@ impl FakeHost {
     }
 }
 
-/// A backend over a [`FakeHost`].
+/// A backend whose machines are stored in a [`FakeHost`].
 #[derive(Debug)]
 pub struct FakeHypervisor {
     name: &'static str,
@@ -172,13 +171,14 @@ pub struct FakeHypervisor {
 }
 
 impl FakeHypervisor {
-    /// A backend named `kvm` over `host`.
+    /// Creates a backend named `kvm`.
     #[must_use]
     pub fn new(host: FakeHost) -> Self {
         Self::named("kvm", host)
     }
 
-    /// A backend of another name, to show that names are all that its owners know of it.
+    /// Creates a backend with the given name, to test that callers treat backends alike apart from their
+    /// names.
     #[must_use]
     pub fn named(name: &'static str, host: FakeHost) -> Self {
         let reason = "an imitation for tests".to_owned();
@@ -213,6 +213,7 @@ impl FakeHypervisor {
 struct FakeRunning {
     host: FakeHost,
     info: MachineInfo,
+    /// The state that `status` last returned. `changed` waits until the state differs from it.
     seen: Option<RunState>,
 }
 
@@ -224,6 +225,8 @@ impl FakeRunning {
         }
     }
 
+    /// Applies a change to the machine, or fails if it has no guest. `name` describes the action for the
+    /// error.
     fn act(&self, name: &'static str, act: impl FnOnce(&mut FakeMachine)) -> Result<(), HypervisorError> {
         self.now().expect_guest(&self.info.id, name)?;
         match self.host.state().machines.get_mut(&self.info.id) {
@@ -381,7 +384,7 @@ impl Machine for FakeRunning {
 
     fn console(&self) -> BoxFuture<'_, io::Result<Box<dyn ConsoleStream>>> {
         Box::pin(async {
-            // Says one line and hears every word, like a guest that nobody has logged in to.
+            // The console prints one line and discards all input, like a guest with no user logged in.
             let (ours, mut theirs) = tokio::io::duplex(CONSOLE_BYTES);
             theirs.write_all(GREETING).await?;
             Ok(Box::new(tokio::io::join(ours, tokio::io::sink())) as Box<dyn ConsoleStream>)

@@ -1,7 +1,9 @@
-//! The machines' folders: records, processes and remains, for every backend that makes processes.
+//! Per-machine directories and the processes that belong to them, shared by all backends that spawn
+//! processes.
 //!
-//! A backend says by which words of its own command line a process claims a folder ([`Claim`]); all the
-//! rest (what is alive, how an earlier machine ended, what may be killed) is the same for all.
+//! Each backend provides a [`Claim`] that reads from a process's command line which directory the process
+//! claims. Everything else is the same for all backends: which processes are alive, how a machine exited, and
+//! what may be killed.
 
 use std::fs;
 use std::io;
@@ -17,30 +19,34 @@ use crate::intent::{self, Ended, Intent, Run};
 use crate::process::{self, ProcessIdentity};
 use crate::{HypervisorError, Inventory, MachineId, host_boot_id};
 
-/// How long a killed process may take to be gone.
+/// How long to wait for a killed process to exit.
 const KILL_LIMIT: Duration = Duration::from_secs(10);
-/// How long a new process may take to open its socket.
+/// How long to wait for a new process to create its socket.
 const SPAWN_LIMIT: Duration = Duration::from_secs(30);
 const SPAWN_POLL: Duration = Duration::from_millis(10);
-/// How long a process that broke its connection may take to be gone.
+/// How long to wait for a process to exit after connecting to it has failed, so that its error output can be
+/// reported.
 const LAST_WORDS_LIMIT: Duration = Duration::from_secs(2);
-/// Neither accounts nor containers have ids from here on (systemd's `UIDS-GIDS.md`).
+/// The first user ID for machines. Neither accounts nor containers use IDs from here on (see systemd's
+/// `UIDS-GIDS.md`).
 pub(crate) const FIRST_USER: u32 = 0x7000_0000;
 
-/// The folder that the process `pid` says to work for, if it is one of the backend's own.
+/// Returns the machine directory named on the command line of process `pid`, if the process is one of this
+/// backend's.
 pub(crate) type Claim = fn(u32) -> Option<PathBuf>;
 
-/// What the folder of a machine tells.
+/// The state of a machine according to its directory.
 #[derive(Debug)]
 pub(crate) enum Found {
-    /// Its process lives; the record names it.
+    /// The machine's process is alive, and the intent record identifies it.
     Running(PathBuf, Intent),
-    /// It has none; the record says how it ended.
+    /// The machine has no process any more.
     Ended(Intent, Ended),
+    /// There is no intent record for the machine.
     Absent,
 }
 
-/// The folders of one backend.
+/// The machine directories of one backend.
 #[derive(Debug, Clone)]
 pub(crate) struct Folders {
     root: PathBuf,
@@ -48,7 +54,7 @@ pub(crate) struct Folders {
 }
 
 impl Folders {
-    /// Uses `root`; makes it, for its owner only, if it is missing.
+    /// Opens `root`, creating it with owner-only permissions if it is missing.
     pub(crate) fn open(root: &Path, claim: Claim) -> Result<Self, HypervisorError> {
         make_private(root)?;
         let root = root
@@ -61,7 +67,7 @@ impl Folders {
         self.root.join(id.as_str())
     }
 
-    /// Makes the folder of a machine that is to be started.
+    /// Creates the directory of a machine that is about to start. Fails if the machine is already running.
     pub(crate) fn make_for_start(&self, id: &MachineId) -> Result<PathBuf, HypervisorError> {
         let folder = self.of(id);
         make_private(&folder)?;
@@ -73,8 +79,8 @@ impl Folders {
         Ok(folder)
     }
 
-    /// The live process of a record: the one it names, or, when it names none yet, the one that claims
-    /// the folder.
+    /// Returns the live process of an intent record. If the record names no process yet, this is the process
+    /// that claims the directory.
     pub(crate) fn process_of(&self, folder: &Path, intent: &Intent) -> Option<ProcessIdentity> {
         match &intent.run {
             Some(run) => run.process.is_alive().then(|| run.process.clone()),
@@ -82,7 +88,8 @@ impl Folders {
         }
     }
 
-    /// The process whose own command line claims the folder, if it belongs to our user or to the machine's own.
+    /// Returns the process whose command line claims the directory. Any user can forge a command line, so the
+    /// process must run as our user or as the machine's user.
     pub(crate) fn claimant(&self, folder: &Path) -> Option<ProcessIdentity> {
         let ours = [nix::unistd::geteuid().as_raw(), own_user(folder)];
         let pid = process::all().into_iter().find(|pid| {
@@ -92,7 +99,8 @@ impl Folders {
         ProcessIdentity::of(pid).filter(ProcessIdentity::is_alive)
     }
 
-    /// Looks for a machine of an earlier owner, and completes its record.
+    /// Looks up a machine that an earlier owner may have started, and adds its process to the record if that
+    /// is missing.
     pub(crate) fn find(&self, id: &MachineId) -> Result<Found, HypervisorError> {
         let folder = self.of(id);
         let Some(mut intent) = Intent::read(&folder)? else {
@@ -100,7 +108,8 @@ impl Folders {
         };
         if let Some(process) = self.process_of(&folder, &intent) {
             if intent.run.as_ref().map(|r| &r.process) != Some(&process) {
-                // The owner died between start and record. The record was written just before the start.
+                // The owner died after spawning the process but before recording it. The record was written
+                // just before the spawn, so its modification time approximates the start time.
                 let started_at_unix_ms = modified_unix_ms(&folder.join(intent::FILE));
                 intent.run = Some(Run {
                     process,
@@ -120,7 +129,7 @@ impl Folders {
         Ok(Found::Ended(intent, ended))
     }
 
-    /// Writes down how a machine without a process ended, if that is not written yet.
+    /// Records how a machine without a process exited, unless that is already recorded.
     pub(crate) fn note_end(&self, mut intent: Intent, ended: &Ended) -> Result<(), HypervisorError> {
         if intent.ended.is_some() {
             return Ok(());
@@ -130,7 +139,8 @@ impl Folders {
         intent.write(&self.of(&intent.spec.id))
     }
 
-    /// After a failed start: no process stays, the record says that it never ran.
+    /// Cleans up after a failed start: kills any remaining process and records that the machine never ran. If
+    /// the kill fails, the record is left unchanged, so that the process can still be found.
     pub(crate) async fn clear_failed_start(&self, folder: &Path, mut intent: Intent) {
         if let Some(process) = self.process_of(folder, &intent)
             && let Err(error) = kill(&process, folder).await
@@ -145,8 +155,8 @@ impl Folders {
         }
     }
 
-    /// An unreadable record or a silent monitor must not keep a machine alive for ever: its process is
-    /// still proved by its own command line.
+    /// Kills the process that claims the machine's directory. It is identified by its command line alone, so
+    /// this works even if the record is unreadable or the monitor does not respond.
     pub(crate) async fn kill_claimant(&self, id: &MachineId) -> Result<(), HypervisorError> {
         let folder = self.of(id);
         match self.claimant(&folder) {
@@ -155,7 +165,7 @@ impl Folders {
         }
     }
 
-    /// Removes every file of a machine, which must have no process any more.
+    /// Removes all files of a machine. Fails if the machine still has a process.
     pub(crate) fn remove(&self, id: &MachineId) -> Result<(), HypervisorError> {
         let folder = self.of(id);
         if let Some(process) = self.claimant(&folder) {
@@ -165,6 +175,8 @@ impl Folders {
         remove_folder(&folder)
     }
 
+    /// Lists the machines that have a directory, and the processes that claim one but do not match its
+    /// record.
     pub(crate) fn inventory(&self) -> Result<Inventory, HypervisorError> {
         let mut machines = Vec::new();
         let entries = fs::read_dir(&self.root).map_err(HypervisorError::io("list", &self.root))?;
@@ -199,7 +211,7 @@ impl Folders {
     }
 }
 
-/// Kills a process that is proved to be a machine's and waits until it is gone.
+/// Kills a machine's verified process and waits for it to exit.
 pub(crate) async fn kill(process: &ProcessIdentity, folder: &Path) -> Result<(), HypervisorError> {
     process
         .kill()
@@ -210,9 +222,9 @@ pub(crate) async fn kill(process: &ProcessIdentity, folder: &Path) -> Result<(),
     Err(timed_out("the exit of a killed process", KILL_LIMIT))
 }
 
-/// Starts a machine's program, writes its identity into the record, and waits until `connect` succeeds.
+/// Spawns a machine's process, writes its identity to the intent record, and waits until `connect` succeeds.
 ///
-/// The program is not killed when this future is dropped: the record is on disk, the next owner finds it.
+/// Dropping this future does not kill the process. The record is on disk, so the next owner will find it.
 pub(crate) async fn launch<T, F>(
     mut command: Command,
     program: &'static str,
@@ -228,7 +240,7 @@ where
     let mut child: Child = command
         .spawn()
         .map_err(|e| failed(format!("cannot start it: {e}")))?;
-    // It holds descriptors that only the child may keep open.
+    // The command holds descriptors that only the child may keep open.
     drop(command);
     let process = child.id().and_then(ProcessIdentity::of);
     let process = process.ok_or_else(|| failed("it exited during startup".to_owned()))?;
@@ -244,7 +256,8 @@ where
         }
         connected = connect(intent.clone()) => connected,
     };
-    // It may die with the monitor half open: then its own words say more than a broken connection.
+    // If the process died while we were connecting, its error output explains more than the broken connection
+    // does.
     match connected {
         Ok(machine) => Ok(machine),
         Err(error @ HypervisorError::Refused { .. }) => Err(error),
@@ -255,7 +268,7 @@ where
     }
 }
 
-/// Before its socket is there, there is nobody to talk to.
+/// Waits until a newly spawned process has created its socket.
 pub(crate) async fn wait_for_socket(socket: &Path) -> Result<(), HypervisorError> {
     let there = async {
         while !socket.exists() {
@@ -292,13 +305,14 @@ pub(crate) fn remove_folder(path: &Path) -> Result<(), HypervisorError> {
     }
 }
 
-/// The user and group of a machine that does not run as its owner. By a hash of its name, so that every owner comes to the
-/// same; two machines in 2^27 pairs share one.
+/// Returns the user and group ID for a machine that does not run as its owner. The ID is a hash of the
+/// machine's name, so every owner computes the same one. Two machines collide with a probability of 1 in
+/// 2^27.
 pub(crate) fn own_user(folder: &Path) -> u32 {
     FIRST_USER + stable_hash(folder.file_name().unwrap_or_default()) % (1 << 27)
 }
 
-/// FNV-1a, which is the same in every build.
+/// Computes the FNV-1a hash, which unlike the standard hasher is the same in every build.
 pub(crate) fn stable_hash(text: &std::ffi::OsStr) -> u32 {
     text.as_encoded_bytes()
         .iter()
@@ -311,6 +325,7 @@ fn make_private(folder: &Path) -> Result<(), HypervisorError> {
     durable::create_dir_all(folder, durable::PRIVATE_DIR).map_err(HypervisorError::io("make", folder))
 }
 
+/// Formats the last non-empty line of a process's error log together with its exit status.
 pub(crate) fn last_words(errors: &Path, status: std::process::ExitStatus) -> String {
     let text = fs::read_to_string(errors).unwrap_or_default();
     let last = text

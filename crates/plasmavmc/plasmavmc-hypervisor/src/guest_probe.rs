@@ -1,20 +1,20 @@
-//! What the host can see of a guest without its cooperation.
+//! What the host can observe about a guest without the guest's cooperation.
 
 use std::path::PathBuf;
 
 /// The state of the guest agent channel.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum AgentChannel {
-    /// The VM has none: its hypervisor has no such device, or an older build started it.
+    /// The VM has no channel, because its hypervisor lacks the device or an older build started it.
     #[default]
     Absent,
-    /// No program in the guest has it open.
+    /// No program in the guest has opened the channel.
     Closed,
-    /// A program in the guest has it open. The path is for [`crate::GuestAgent::new`].
+    /// A program in the guest has opened the channel. Pass the path to [`crate::GuestAgent::new`].
     Open(PathBuf),
 }
 
-/// How far the firmware got.
+/// The progress of the guest's firmware.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum BootProgress {
     /// The firmware was not observed.
@@ -24,33 +24,29 @@ pub enum BootProgress {
     Firmware,
     /// The firmware has started a boot loader.
     Started,
-    /// The firmware has given up, for this reason.
+    /// The firmware failed to boot, for the given reason.
     Failed(&'static str),
 }
 
-/// I/O of all disks since the hypervisor process started.
+/// I/O totals over all disks since the hypervisor process started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DiskCounters {
-    /// Bytes read.
     pub read_bytes: u64,
-    /// Bytes written.
     pub written_bytes: u64,
-    /// Read requests.
+    /// Number of read requests.
     pub reads: u64,
-    /// Write requests.
+    /// Number of write requests.
     pub writes: u64,
 }
 
 /// One observation of a guest.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct GuestProbe {
-    /// Its vCPUs are running.
+    /// Whether the guest's vCPUs are running.
     pub running: bool,
-    /// How often this handle has resumed it. Each time, the guest's clock has fallen behind.
+    /// How often this handle has resumed the guest. After each resume, the guest's clock is behind.
     pub resumes: u64,
-    /// The guest agent channel.
     pub channel: AgentChannel,
-    /// How far the firmware got.
     pub boot: BootProgress,
     /// Disk I/O, if the hypervisor counts it.
     pub disks: Option<DiskCounters>,

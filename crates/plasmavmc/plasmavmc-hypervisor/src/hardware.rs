@@ -1,4 +1,4 @@
-//! The firmware and emulated devices that a guest asks for. The default is a BIOS with virtio devices.
+//! The firmware and emulated devices of a guest. The default is a BIOS with virtio devices.
 
 use std::path::PathBuf;
 
@@ -6,10 +6,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::ImageFormat;
 
-/// Most CD-ROM drives of a guest.
+/// Maximum number of CD-ROM drives per guest.
 pub const MAX_CDROMS: usize = 2;
 
-/// What starts the guest.
+/// The firmware that boots the guest.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Firmware {
@@ -60,9 +60,9 @@ pub enum PcieNic {
 /// A CD image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Medium {
-    /// The file; absolute, only read. Its name identifies its content on every host.
+    /// The absolute path of the image, which is only read. The file name identifies the same content on every
+    /// host.
     pub path: PathBuf,
-    /// Its format.
     pub format: ImageFormat,
 }
 
@@ -77,38 +77,37 @@ impl Medium {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Hardware {
-    /// Its firmware.
     pub firmware: Firmware,
-    /// It has a TPM 2.0.
+    /// Whether the guest has a TPM 2.0.
     pub tpm: bool,
-    /// The root disk and the NoCloud drive are on SATA.
+    /// Whether the root disk and the NoCloud drive are on SATA.
     pub sata: bool,
-    /// The network card is an Intel 82540EM.
+    /// Whether the network card is an Intel 82540EM.
     pub e1000: bool,
-    /// It has a USB tablet, a clock in local time and, where KVM has them, Hyper-V enlightenments.
+    /// Adds a USB tablet, a clock in local time and, if KVM supports them, Hyper-V enlightenments.
     pub windows: bool,
-    /// What it may boot from, in order. Empty: the disk, then the CD-ROM drives.
+    /// The boot devices, in order. If empty, the guest tries the disk and then the CD-ROM drives.
     pub boot_order: Vec<BootDevice>,
-    /// Its CD-ROM drives, and what they hold at its start.
+    /// One entry per CD-ROM drive, with the medium that is inserted at startup.
     pub cdroms: Vec<Option<Medium>>,
-    /// The secondary NICs that it starts with.
+    /// The secondary NICs present at startup.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub nics: Vec<crate::SecondaryNic>,
-    /// The bus of the root disk, unless `sata` is set, which older builds read.
+    /// The bus of the root disk. `sata`, the field that older builds read, takes precedence if it is set.
     pub root_bus: DiskBus,
-    /// The buses of the volumes, in order; the last applies to all further ones.
+    /// The buses of the volumes, in order. The last entry applies to all remaining volumes.
     pub volume_buses: Vec<DiskBus>,
     /// The model of all network cards, unless they are virtio or `e1000`.
     pub pcie_nic: Option<PcieNic>,
-    /// The host's devices that it gets.
+    /// The host devices passed through to the guest.
     pub devices: Vec<plasmavmc_core::device::Functions>,
-    /// Its Ignition configuration. It may hold secrets, and is not recorded.
+    /// The guest's Ignition configuration. It may contain secrets, so it is not written to the intent record.
     #[serde(skip)]
     pub ignition: Option<String>,
 }
 
 impl Hardware {
-    /// Whether it is a BIOS with virtio devices and no CD-ROM drive.
+    /// Whether this is the default hardware: a BIOS with virtio devices and no CD-ROM drive.
     #[must_use]
     pub fn is_default(&self) -> bool {
         *self == Self::default()
@@ -122,7 +121,8 @@ impl Hardware {
             .unwrap_or_default()
     }
 
-    /// QEMU's device for a NIC on a PCIe port, unless that is virtio. The 82574L stands in for the e1000, which is not PCIe.
+    /// Returns the QEMU device for a NIC on a PCIe port, or `None` for virtio. The 82574L replaces the e1000,
+    /// which is not a PCIe device.
     pub(crate) fn emulated_nic(&self) -> Option<&'static str> {
         match self.pcie_nic {
             Some(PcieNic::Vmxnet3) => Some("vmxnet3"),
@@ -131,7 +131,8 @@ impl Hardware {
         }
     }
 
-    /// QEMU's `bootindex` of the first device of a kind, if the guest may boot from it.
+    /// Returns QEMU's `bootindex` for the first device of a kind, or `None` if the guest may not boot from
+    /// it.
     pub(crate) fn boot_index(&self, device: BootDevice) -> Option<usize> {
         let order = match self.boot_order.as_slice() {
             [] => &[BootDevice::Disk, BootDevice::Cdrom],

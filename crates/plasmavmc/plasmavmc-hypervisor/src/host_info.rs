@@ -1,63 +1,63 @@
-//! What a host offers to guests, and what a running guest depends on.
+//! The capabilities of a host, and the platform properties that a running guest depends on.
 
 use serde::{Deserialize, Serialize};
 
-/// The CPU model and machine type that a VM asks for.
+/// The CPU model and machine type that a VM requests.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Platform {
     /// One of [`HostInfo::cpu_models`]. Default: `host`.
     pub cpu_model: Option<String>,
-    /// One of [`HostInfo::machine_types`]. Default: that of the VM's last start on this host, else the newest.
+    /// One of [`HostInfo::machine_types`]. Defaults to the type of the VM's last start on this host, or else
+    /// the newest.
     pub machine_type: Option<String>,
 }
 
-/// What another host needs to take over a running guest.
+/// The properties that another host must match to take over a running guest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RunningPlatform {
-    /// Its CPU model.
     pub cpu_model: String,
-    /// Its versioned machine type.
+    /// The versioned machine type.
     pub machine_type: String,
-    /// The version of its QEMU process, which may be older than the installed one.
+    /// The version of the running QEMU process, which may be older than the installed one.
     pub qemu_version: String,
-    /// It runs as its own user.
+    /// Whether the QEMU process runs as a user of its own.
     pub confined: bool,
-    /// The CPU vendor that it sees under KVM.
+    /// The CPU vendor that the guest sees under KVM.
     pub cpu_vendor: Option<String>,
-    /// The physical address bits that it sees under KVM.
+    /// The number of physical address bits that the guest sees under KVM.
     pub address_bits: Option<u32>,
-    /// It has Hyper-V enlightenments.
+    /// Whether the guest has Hyper-V enlightenments.
     pub hyper_v: bool,
 }
 
-/// What a host offers to guests.
+/// The capabilities that a host offers to guests.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HostInfo {
-    /// Such as `7.2.22`; empty if QEMU cannot be run.
+    /// For example `7.2.22`. Empty if QEMU cannot be run.
     pub qemu_version: String,
     /// The versioned q35 machine types, oldest first.
     pub machine_types: Vec<String>,
-    /// The CPU models that it can run without leaving out a flag.
+    /// The CPU models whose flags this host supports completely.
     pub cpu_models: Vec<String>,
-    /// The vendor of the model `host`.
+    /// The vendor of the CPU model `host`.
     pub cpu_vendor: String,
-    /// The flags of the model `host`. Empty under TCG, where that model is the same on every host.
+    /// The flags of the CPU model `host`. Empty under TCG, where that model is the same on every host.
     pub cpu_flags: Vec<String>,
-    /// The most physical address bits that a guest can use; `None` if the probe failed.
+    /// The maximum number of physical address bits that a guest can use; `None` if the probe failed.
     pub address_bits: Option<u32>,
-    /// The optional features.
     pub features: Vec<HostFeature>,
-    /// A run of QEMU failed in a way that says nothing about the host, so a feature may be missing only for now.
+    /// A QEMU probe failed for a reason unrelated to the host's capabilities, so a feature may be missing
+    /// only temporarily.
     pub inconclusive: bool,
 }
 
-/// An optional feature, which is used where it is available.
+/// An optional host feature, which guests use if it is available.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostFeature {
-    /// Such as `vhost-net`.
+    /// For example `vhost-net`.
     pub name: &'static str,
-    /// Why new guests do not get it; `None` if they do.
+    /// The reason why new guests do not get the feature; `None` if they do.
     pub missing: Option<String>,
 }
 
@@ -69,7 +69,7 @@ impl HostInfo {
         features.any(|feature| feature.name == name && feature.missing.is_none())
     }
 
-    /// Why new guests do not get the feature.
+    /// Returns the reason why new guests do not get the feature.
     #[must_use]
     pub fn missing(&self, name: &str) -> Option<&str> {
         self.features

@@ -1,4 +1,4 @@
-//! The seam: what a backend offers.
+//! The [`Hypervisor`] and [`Machine`] traits that every backend implements, and a machine's life cycle:
 //!
 //! ```text
 //!            start / adopt
@@ -28,18 +28,19 @@ use crate::{Accelerator, DiskId, HypervisorError, MachineId, MachineSpec, Medium
 /// State of a machine's process and guest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RunState {
-    /// The guest's CPUs run.
+    /// The guest's vCPUs are running.
     Running,
-    /// They stand still; why, in the hypervisor's word (`paused`, `io-error`, ...).
+    /// The vCPUs are stopped. Holds the hypervisor's name for the reason (`paused`, `io-error`, ...).
     Paused(String),
-    /// The guest switched itself off; the process waits to be ended.
+    /// The guest has powered itself off. The process remains until the owner ends it.
     PoweredOff,
-    /// There is no process any more, and nobody here ended it.
+    /// The process has exited, and the owner did not end it.
     Gone,
 }
 
 impl RunState {
-    /// Why the guest cannot continue, if it has crashed while its process lives. It can only be ended.
+    /// Returns the reason if the guest has crashed while its process is still alive. Such a machine can only
+    /// be ended.
     #[must_use]
     pub fn crash_reason(&self) -> Option<&'static str> {
         let Self::Paused(why) = self else { return None };
@@ -57,7 +58,7 @@ impl RunState {
         matches!(self, Self::Paused(why) if why == "suspended")
     }
 
-    /// An error unless there is a guest, running or paused, that can do something.
+    /// Fails unless the guest is running or paused.
     pub(crate) fn expect_guest(&self, id: &MachineId, act: &'static str) -> Result<(), HypervisorError> {
         let state = match self {
             Self::Running | Self::Paused(_) => return Ok(()),
@@ -72,189 +73,175 @@ impl RunState {
     }
 }
 
-/// What a backend can do beyond the trait, said honestly: what is false here is refused with a clear error.
+/// The optional features of a backend. A request for a feature that is `false` here fails with a clear error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Capabilities {
-    /// Most virtual CPUs of a machine.
+    /// Maximum number of vCPUs per machine.
     pub max_vcpus: u32,
-    /// Takes [`crate::NetBackend::User`].
+    /// Whether [`crate::NetBackend::User`] is supported.
     pub user_network: bool,
-    /// A guest that reboots by itself comes up again in the same machine. Where this is false, a
-    /// reboot from inside ends the machine as if the guest had switched itself off.
+    /// Whether a guest can reboot itself within the same machine. If not, a reboot from inside ends the
+    /// machine as if the guest had powered off.
     pub reboot_by_guest: bool,
-    /// [`Machine::reset`] keeps the process; else it is a new one with a new pid.
+    /// Whether [`Machine::reset`] keeps the process. If not, it starts a new process with a new pid.
     pub reset_in_place: bool,
-    /// A graphical console.
+    /// Whether guests have a graphical console.
     pub vnc: bool,
-    /// Disks can come and go while the guest runs.
+    /// Whether disks can be attached and detached while the guest runs.
     pub hot_plug_disks: bool,
-    /// A running guest can move to another host.
+    /// Whether a running guest can migrate to another host.
     pub live_migration: bool,
 }
 
-/// What another host has to know of a running machine to take its guest over. Only the backend that drew it reads it.
+/// The description of a running machine that a migration target needs. It is opaque outside the backend that
+/// created it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Portrait(pub(crate) serde_json::Value);
 
-/// How far a guest is on its way between two hosts.
+/// The state of a live migration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Passage {
-    /// It is on no such way.
+    /// No migration has been started.
     Absent,
-    /// Its memory travels; the guest runs where it was.
+    /// Memory is being copied while the guest keeps running on the source.
     Underway {
-        /// Bytes sent.
         sent_bytes: u64,
-        /// Bytes that are left, as far as that is known.
+        /// An estimate of the bytes still to be sent.
         left_bytes: u64,
     },
-    /// All of it has been sent, or has come. It stands still on both sides, and neither has a disk open for writing:
-    /// whichever is resumed has them, and the other cannot be any more.
+    /// All state has been sent or received. The guest is paused on both hosts, and neither has its disks open
+    /// for writing. The side that is resumed first takes the disks, and the other side can then no longer be
+    /// resumed.
     Complete {
-        /// Bytes sent.
         sent_bytes: u64,
-        /// How long the guest has stood still before that.
+        /// How long the guest was paused before the migration completed.
         stood_ms: u64,
     },
-    /// It has ended, and why; the guest is where it was.
+    /// The migration failed or was cancelled, for the given reason. The guest is still on the source.
     Failed(String),
 }
 
-/// A machine that waits for a guest from another host, and where its bytes have to go.
+/// A machine that is waiting for an incoming migration, and the stream to which the source's data must be
+/// written.
 pub type Awaiting = (Box<dyn Machine>, Box<dyn ConsoleStream>);
 
-/// What is known of a running machine.
+/// The identity of a running machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MachineInfo {
-    /// Which.
     pub id: MachineId,
-    /// Incarnation that it was started with.
+    /// The epoch that the machine was started with.
     pub epoch: u64,
-    /// Version of the specification that it was started with.
+    /// The generation of the specification that the machine was started with.
     pub generation: u64,
-    /// Process id.
     pub pid: u32,
-    /// When it was started, by the wall clock.
+    /// The wall-clock time of the start.
     pub started_at_unix_ms: i64,
     /// `kvm` or `tcg`.
     pub accelerator: String,
 }
 
-/// Result of looking for a machine of an earlier incarnation of the owner.
+/// The result of looking for a machine that an earlier owner process started.
 #[derive(Debug)]
 pub enum Adopted {
-    /// Its process lives.
+    /// The machine's process is alive.
     Running(Box<dyn Machine>),
-    /// Its files are there, its process is not.
+    /// The machine's files exist, but its process has exited.
     Ended {
-        /// Incarnation of the last start.
+        /// The epoch of the last start.
         epoch: u64,
-        /// Version of the specification of the last start.
+        /// The generation of the specification at the last start.
         generation: u64,
-        /// How it ended, as far as that can be told.
+        /// Why the process exited, as far as that can be determined.
         ended: Ended,
     },
-    /// Nothing of it is here.
+    /// This host has no record of the machine.
     Absent,
 }
 
-/// Everything that a backend finds on the host.
+/// The machines and stray processes that a backend finds on the host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Inventory {
-    /// Machines with a folder, running or not, sorted.
+    /// The machines that have a directory, running or not, sorted by ID.
     pub machines: Vec<MachineId>,
-    /// Processes that look like ours and belong to no record: for people to look at.
+    /// Descriptions of processes that look like ours but match no record, for an operator to investigate.
     pub orphans: Vec<String>,
 }
 
-/// One machine; whoever holds it is its only owner.
+/// A handle to one machine. The holder is the machine's only owner.
 pub trait Machine: Send + Sync + fmt::Debug {
-    /// What it is.
     fn info(&self) -> &MachineInfo;
-    /// What another host needs to take it over, where [`Capabilities::live_migration`].
+    /// Returns what another host must match to take over the guest. Requires
+    /// [`Capabilities::live_migration`].
     fn platform(&self) -> Option<&crate::RunningPlatform> {
         None
     }
-    /// Asks how it is.
+    /// Queries the machine's current state.
     ///
     /// # Errors
-    /// When the process lives and its monitor does not answer.
+    /// Fails if the process is alive but its monitor does not respond.
     fn status(&mut self) -> BoxFuture<'_, Result<RunState, HypervisorError>>;
-    /// Waits until something has happened that makes asking [`Machine::status`] worthwhile.
-    /// May be dropped at any time and called again without losing anything.
+    /// Waits until [`Machine::status`] may return a different state. This method is cancel-safe.
     fn changed(&mut self) -> BoxFuture<'_, ()>;
-    /// Presses the power button (ACPI, or what the machine has instead); the guest decides what to do.
+    /// Presses the power button (ACPI, or the machine's equivalent). The guest decides how to react.
     ///
     /// # Errors
-    /// [`HypervisorError::WrongState`] without a guest; when the monitor does not answer.
+    /// Returns [`HypervisorError::WrongState`] if there is no guest, and fails if the monitor does not
+    /// respond.
     fn press_power_button(&mut self) -> BoxFuture<'_, Result<(), HypervisorError>>;
-    /// Stops the guest's CPUs. Harmless when they stand still already. A paused guest stays paused when
-    /// its owner dies and another adopts it.
+    /// Pauses the guest's vCPUs, unless they are already paused. A paused guest stays paused when its owner
+    /// dies and a new one adopts it.
     ///
     /// # Errors
-    /// [`HypervisorError::WrongState`] without a guest; when the monitor does not answer.
+    /// Same as [`Machine::press_power_button`].
     fn pause(&mut self) -> BoxFuture<'_, Result<(), HypervisorError>>;
-    /// Stops the guest's CPUs at a point at which a reset is safe: one that follows, and any further one until the
-    /// guest goes on, is one reset to the guest. For backends that reset in place.
+    /// Pauses the guest's vCPUs at a point where a reset is safe. All resets until the next resume appear to
+    /// the guest as a single reset. Meant for backends that reset in place.
     ///
     /// # Errors
-    /// As [`Machine::pause`].
+    /// Same as [`Machine::pause`].
     fn pause_for_reset(&mut self) -> BoxFuture<'_, Result<(), HypervisorError>> {
         self.pause()
     }
-    /// Lets them go on. Harmless when they run.
+    /// Resumes the guest's vCPUs, unless they are already running.
     ///
     /// # Errors
-    /// [`HypervisorError::WrongState`] without a guest; when the monitor does not answer.
+    /// Same as [`Machine::pause`].
     fn resume(&mut self) -> BoxFuture<'_, Result<(), HypervisorError>>;
-    /// Resets the machine as its reset button would. One that stands still goes on standing still where
-    /// [`Capabilities::reset_in_place`]. [`Machine::info`] may tell another process
-    /// afterwards ([`Capabilities::reset_in_place`]).
+    /// Resets the machine as its reset button would. With [`Capabilities::reset_in_place`], a paused guest
+    /// stays paused. Without it, [`Machine::info`] may report a new process afterwards.
     ///
     /// # Errors
-    /// [`HypervisorError::WrongState`] without a guest; when the monitor does not answer.
+    /// Same as [`Machine::pause`].
     fn reset(&mut self) -> BoxFuture<'_, Result<(), HypervisorError>>;
-    /// Ends the process, by its monitor or else by a signal, and records how it ended.
-    /// Returns only when the process is gone. Calling it again is harmless.
+    /// Terminates the process, through its monitor or else with a signal, and records the exit reason.
+    /// Returns only once the process is gone. This method is idempotent.
     ///
     /// # Errors
-    /// When the process cannot be ended or the record cannot be written.
+    /// Fails if the process cannot be terminated or the record cannot be written.
     fn end(&mut self) -> BoxFuture<'_, Result<Ended, HypervisorError>>;
     /// Connects to the serial console. Only one connection at a time gets the guest's output.
     fn console(&self) -> BoxFuture<'_, io::Result<Box<dyn ConsoleStream>>>;
-    /// The last bytes that the guest wrote to its serial console, at most `max`.
-    ///
-    /// # Errors
-    /// When the history cannot be read.
+    /// Returns the last `max` bytes that the guest wrote to its serial console.
     fn console_history(&self, max: usize) -> io::Result<Vec<u8>>;
 
-    /// Keeps the stored console output and the hypervisor's own log within their limits; the owner calls
-    /// it now and then.
-    ///
-    /// # Errors
-    /// When a log cannot be read or cut.
+    /// Keeps the stored console output and the hypervisor's log within their size limits. The owner calls
+    /// this periodically.
     fn trim_logs(&self) -> io::Result<()>;
 
-    /// Observes the guest. This involves only the hypervisor and never waits for the guest.
-    ///
-    /// # Errors
-    /// When the monitor does not answer.
+    /// Observes the guest. This queries only the hypervisor and never waits for the guest.
     fn probe_guest(&mut self) -> BoxFuture<'_, Result<crate::GuestProbe, HypervisorError>> {
         Box::pin(async { Ok(crate::GuestProbe::default()) })
     }
 
-    /// The file names of what its CD-ROM drives hold, one for each drive.
-    ///
-    /// # Errors
-    /// When the monitor does not answer.
+    /// Returns the file name of the medium in each CD-ROM drive.
     fn media(&mut self) -> BoxFuture<'_, Result<Vec<Option<String>>, HypervisorError>> {
         Box::pin(async { Ok(Vec::new()) })
     }
-    /// Puts a medium into a CD-ROM drive, counted from 0, or empties it.
+    /// Inserts a medium into a CD-ROM drive (numbered from 0), or ejects the current one.
     ///
     /// # Errors
-    /// When there is no such drive, or the file cannot be opened.
+    /// Fails if there is no such drive or the file cannot be opened.
     fn change_medium<'a>(
         &'a mut self,
         _drive: usize,
@@ -263,81 +250,78 @@ pub trait Machine: Send + Sync + fmt::Debug {
         Box::pin(async { Err(no_hot_plug()) })
     }
 
-    /// The volumes that the process has open.
-    ///
-    /// # Errors
-    /// When the monitor does not answer.
+    /// Returns the volumes that the process has open.
     fn disks(&mut self) -> BoxFuture<'_, Result<Vec<PluggedDisk>, HypervisorError>> {
         Box::pin(async { Ok(Vec::new()) })
     }
-    /// The first half of [`Machine::plug`]: opens a volume without giving it to the guest.
+    /// Opens a volume without attaching it to the guest. This is the first half of [`Machine::plug`].
     ///
     /// # Errors
-    /// As [`Machine::plug`].
+    /// Same as [`Machine::plug`].
     fn open_volume<'a>(&'a mut self, _: &'a VolumeDisk) -> BoxFuture<'a, Result<(), HypervisorError>> {
         Box::pin(async { Err(no_hot_plug()) })
     }
-    /// Gives the guest a volume. Harmless when it has it already.
+    /// Attaches a volume to the guest, unless it is already attached.
     ///
     /// # Errors
-    /// [`HypervisorError::Unsupported`] without [`Capabilities::hot_plug_disks`]; when no port is free, the file cannot
-    /// be opened or somebody else has it open.
+    /// Returns [`HypervisorError::Unsupported`] without [`Capabilities::hot_plug_disks`]. Also fails if no
+    /// port is free, the file cannot be opened, or another process has it open.
     fn plug<'a>(&'a mut self, _: &'a VolumeDisk) -> BoxFuture<'a, Result<(), HypervisorError>> {
         Box::pin(async { Err(no_hot_plug()) })
     }
-    /// Does the next step on the way to the guest not having a volume: asks the guest, or closes the file that the
-    /// guest has let go of. [`Machine::disks`] tells when nothing is left to do, [`Machine::changed`] when to look.
+    /// Performs the next step of detaching a volume: asks the guest to release it, or closes the file once
+    /// the guest has done so. Call it again after [`Machine::changed`] until [`Machine::disks`] no longer
+    /// lists the volume.
     ///
     /// # Errors
-    /// As [`Machine::plug`].
+    /// Same as [`Machine::plug`].
     fn unplug<'a>(&'a mut self, _: &'a DiskId) -> BoxFuture<'a, Result<(), HypervisorError>> {
         Box::pin(async { Err(no_hot_plug()) })
     }
-    /// Makes a volume that is open larger; the guest notices.
+    /// Enlarges an open volume and notifies the guest.
     ///
     /// # Errors
-    /// As [`Machine::plug`].
+    /// Same as [`Machine::plug`].
     fn grow<'a>(&'a mut self, _: &'a DiskId, _size_bytes: u64) -> BoxFuture<'a, Result<(), HypervisorError>> {
         Box::pin(async { Err(no_hot_plug()) })
     }
 
-    /// Begins to copy a volume that is open into a new file, as it is at this moment: what the guest writes from now on is
-    /// not in it. One copy of a volume at a time.
+    /// Starts a point-in-time copy of an open volume into a new file. Later guest writes are not included. A
+    /// volume can have only one copy in progress.
     ///
     /// # Errors
-    /// As [`Machine::plug`]; when one is under way, which is ended then, so that the next attempt begins anew.
+    /// Same as [`Machine::plug`]. Also fails if a copy is already in progress, and cancels that copy so that
+    /// the next attempt starts afresh.
     fn copy<'a>(&'a mut self, _: &'a DiskId, _: &'a Path) -> BoxFuture<'a, Result<(), HypervisorError>> {
         Box::pin(async { Err(no_hot_plug()) })
     }
-    /// Whether the copy is whole. When it is, or has failed, nothing of it is open any more.
+    /// Returns whether the copy is complete. Once it has completed or failed, the process no longer has the
+    /// copy open.
     ///
     /// # Errors
-    /// Why it has failed.
+    /// Returns the reason if the copy has failed.
     fn copied<'a>(&'a mut self, _: &'a DiskId) -> BoxFuture<'a, Result<bool, HypervisorError>> {
         Box::pin(async { Err(no_hot_plug()) })
     }
 
-    /// Exports of the guest's disks, where the backend has them.
+    /// Returns the interface for exporting the guest's disks, if the backend supports it.
     fn export(&mut self) -> Option<&mut dyn crate::export::LiveExport> {
         None
     }
 
-    /// Snapshots and merges of the guest's disks, where the backend has them.
+    /// Returns the interface for disk snapshots and merges, if the backend supports them.
     fn layers(&mut self) -> Option<&mut dyn crate::kvm::layers::LiveLayers> {
         None
     }
 
-    /// The secondary NICs that the guest has, including those that it has been asked to release.
-    ///
-    /// # Errors
-    /// When the monitor does not answer.
+    /// Returns the guest's secondary NICs, including those that it has been asked to release.
     fn nics(&mut self) -> BoxFuture<'_, Result<Vec<crate::NicId>, HypervisorError>> {
         Box::pin(async { Ok(Vec::new()) })
     }
     /// Hot-plugs a secondary NIC.
     ///
     /// # Errors
-    /// When the backend cannot, or the guest has no place for it.
+    /// Fails if the backend does not support it or the guest has no free port.
     fn plug_nic<'a>(&'a mut self, _: &'a crate::SecondaryNic) -> BoxFuture<'a, Result<(), HypervisorError>> {
         Box::pin(async {
             Err(HypervisorError::Unsupported {
@@ -346,80 +330,72 @@ pub trait Machine: Send + Sync + fmt::Debug {
             })
         })
     }
-    /// Disconnects a secondary NIC and asks the guest to release it, without waiting for that.
-    ///
-    /// # Errors
-    /// When the monitor does not answer.
+    /// Disconnects a secondary NIC and asks the guest to release it, without waiting for the guest.
     fn unplug_nic(&mut self, _: crate::NicId) -> BoxFuture<'_, Result<(), HypervisorError>> {
         Box::pin(async { Ok(()) })
     }
 
-    /// What the guest has now, where the backend can change that.
-    ///
-    /// # Errors
-    /// When the monitor does not answer.
+    /// Returns the guest's current size, if the backend supports resizing.
     fn size(&mut self) -> BoxFuture<'_, Result<Option<crate::MachineSize>, HypervisorError>> {
         Box::pin(async { Ok(None) })
     }
-    /// Adds vCPUs, memory and root disk space as far as the backend and [`MachineSpec::hotplug`] allow. Nothing is taken away.
+    /// Adds vCPUs, memory and root disk space as far as the backend and [`MachineSpec::hotplug`] allow. It
+    /// never shrinks the guest.
     ///
     /// # Errors
-    /// When something that should fit cannot be added.
+    /// Fails if a resource that is within the limits cannot be added.
     fn resize(&mut self, _: crate::MachineSize) -> BoxFuture<'_, Result<(), HypervisorError>> {
         Box::pin(async { Ok(()) })
     }
-    /// Changes [`MachineSpec::movable`] durably. False if the backend takes that only at a start.
-    ///
-    /// # Errors
-    /// When the record cannot be written.
+    /// Durably changes [`MachineSpec::movable`]. Returns `false` if the backend can change it only at a
+    /// start.
     fn set_movable(&mut self, _: bool) -> Result<bool, HypervisorError> {
         Ok(false)
     }
 
-    /// Draws the machine as it is now, for the host that is to take its guest over.
+    /// Describes the machine's current configuration for a migration target.
     ///
     /// # Errors
-    /// [`HypervisorError::Unsupported`] without [`Capabilities::live_migration`]; when a disk is just coming or going.
+    /// Returns [`HypervisorError::Unsupported`] without [`Capabilities::live_migration`]. Also fails while a
+    /// disk is being attached or detached.
     fn portrait(&mut self) -> BoxFuture<'_, Result<Portrait, HypervisorError>> {
         Box::pin(async { Err(no_migration()) })
     }
-    /// Begins to send the guest: what is read from the stream has to reach the other host's, up to its end. The guest
-    /// runs on meanwhile; [`Machine::passage`] tells how far it is.
+    /// Starts an outgoing migration. The caller must copy the returned stream, up to its end, to the target's
+    /// stream. The guest keeps running meanwhile, and [`Machine::passage`] reports the progress.
     ///
     /// # Errors
-    /// As [`Machine::portrait`].
+    /// Same as [`Machine::portrait`].
     fn send(&mut self) -> BoxFuture<'_, Result<Box<dyn ConsoleStream>, HypervisorError>> {
         Box::pin(async { Err(no_migration()) })
     }
-    /// How far the guest is on its way, from here or to here.
-    ///
-    /// # Errors
-    /// When the monitor does not answer.
+    /// Returns the state of the outgoing or incoming migration.
     fn passage(&mut self) -> BoxFuture<'_, Result<Passage, HypervisorError>> {
         Box::pin(async { Ok(Passage::Absent) })
     }
-    /// Ends sending, if that is under way. A guest that had been sent completely stands still until it is resumed.
+    /// Cancels the outgoing migration, if there is one. A guest that was already sent completely stays paused
+    /// until it is resumed.
     ///
     /// # Errors
-    /// When the monitor does not answer, or sending does not end.
+    /// Fails if the monitor does not respond or the migration does not stop.
     fn stay(&mut self) -> BoxFuture<'_, Result<(), HypervisorError>> {
         Box::pin(async { Ok(()) })
     }
 
-    /// Opens the disks of a guest that stays paused after a migration for writing. Call it once the guest belongs to this host,
-    /// before anything else touches its disks.
+    /// Opens the disks for writing when a guest stays paused after a migration. Call it once the guest
+    /// belongs to this host, before anything else touches its disks.
     ///
     /// # Errors
-    /// When the monitor does not answer, or another process holds a disk.
+    /// Fails if the monitor does not respond or another process holds a disk.
     fn activate_disks(&mut self) -> BoxFuture<'_, Result<(), HypervisorError>> {
         Box::pin(async { Ok(()) })
     }
 
-    /// Presses the power button, waits at most `grace` for the guest to switch off, then ends it.
-    /// A paused guest goes on first: it could not hear the button.
+    /// Presses the power button, waits up to `grace` for the guest to power off, then ends the process. A
+    /// paused guest is resumed first, because it could not react to the button.
     ///
     /// # Errors
-    /// As [`Machine::end`].
+    /// Same as [`Machine::end`].
     fn stop(&mut self, grace: Duration) -> BoxFuture<'_, Result<Ended, HypervisorError>> {
         Box::pin(async move {
             if matches!(self.status().await, Ok(RunState::Paused(_)))
@@ -433,14 +409,14 @@ pub trait Machine: Send + Sync + fmt::Debug {
                         self.changed().await;
                     }
                 };
-                // Both outcomes are handled by end(): it records which of them it was.
+                // `end` handles both outcomes, and records whether the guest powered off in time.
                 let _in_time = tokio::time::timeout(grace, switched_off).await;
             }
             self.end().await
         })
     }
 
-    /// Mirrors of the guest's disks, where the backend has them.
+    /// Returns the interface for mirroring the guest's disks, if the backend supports it.
     fn mirrors(&mut self) -> Option<&mut dyn crate::kvm::mirror::Mirrors> {
         None
     }
@@ -460,38 +436,38 @@ fn no_migration() -> HypervisorError {
     }
 }
 
-/// A way to run machines.
+/// A backend that runs machines.
 pub trait Hypervisor: Send + Sync + fmt::Debug {
-    /// Its name in specifications: `kvm`.
+    /// Returns the name that selects this backend in specifications, such as `kvm`.
     fn name(&self) -> &'static str;
-    /// What speeds its guests up, and why that.
+    /// Returns the accelerator that guests run on, and the reason why it was chosen.
     fn accelerator(&self) -> &Accelerator;
-    /// What it can and cannot do.
     fn capabilities(&self) -> Capabilities;
-    /// What the host offers to its guests, as of the last [`Hypervisor::refresh`] or start.
+    /// Returns the host's capabilities as of startup or the last [`Hypervisor::refresh`].
     fn host_info(&self) -> Option<std::sync::Arc<crate::HostInfo>> {
         None
     }
 
-    /// The host's PCI and USB devices, as of the last [`Self::refresh`].
+    /// Returns the host's PCI and USB devices as of the last [`Self::refresh`].
     fn host_devices(&self) -> Vec<plasmavmc_core::device::HostDevice> {
         Vec::new()
     }
-    /// Notices an upgraded hypervisor, and repeats a failed KVM probe when that is due. The owner calls it now and then.
+    /// Detects an upgraded hypervisor, and retries a failed KVM probe when that is due. The owner calls this
+    /// periodically.
     fn refresh(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {})
     }
-    /// Makes the disk if there is none, then starts the machine, detached.
+    /// Creates the root disk if it does not exist, then starts the machine as a detached process.
     ///
-    /// # Errors
-    /// See [`HypervisorError`]; a failed start leaves no process and no half-made disk.
+    /// A failed start leaves no process and no partially created disk.
     fn start<'a>(&'a self, spec: &'a MachineSpec)
     -> BoxFuture<'a, Result<Box<dyn Machine>, HypervisorError>>;
-    /// Starts a machine, detached, that takes over a guest from another host. It never runs by itself: once
-    /// [`Machine::passage`] is complete, [`Machine::resume`] opens its disks and lets it go on.
+    /// Starts a detached machine as the target of a migration. The guest never runs by itself: once
+    /// [`Machine::passage`] reports completion, [`Machine::resume`] opens its disks and resumes it.
     ///
     /// # Errors
-    /// As [`Hypervisor::start`]; [`HypervisorError::Unsupported`] without [`Capabilities::live_migration`].
+    /// Same as [`Hypervisor::start`], and [`HypervisorError::Unsupported`] without
+    /// [`Capabilities::live_migration`].
     fn receive<'a>(
         &'a self,
         _: &'a MachineSpec,
@@ -499,34 +475,32 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
     ) -> BoxFuture<'a, Result<Awaiting, HypervisorError>> {
         Box::pin(async { Err(no_migration()) })
     }
-    /// Finds a machine that was started earlier, perhaps by a process that is dead by now.
+    /// Finds a machine that was started earlier, possibly by an owner that has since exited.
     ///
     /// # Errors
-    /// When records are unreadable, or a live process does not answer.
+    /// Fails if the record is unreadable or a live process does not respond.
     fn adopt<'a>(&'a self, id: &'a MachineId) -> BoxFuture<'a, Result<Adopted, HypervisorError>>;
-    /// Lists what is on the host.
-    ///
-    /// # Errors
-    /// When the folders cannot be read.
+    /// Lists this backend's machines and orphaned processes on the host.
     fn inventory(&self) -> Result<Inventory, HypervisorError>;
-    /// A machine's root disk, whether it exists or not, where the backend's disks can have snapshots.
+    /// Returns a machine's root disk, whether or not it exists yet, if the backend supports disk snapshots.
     fn root_disk(&self, _: &MachineId) -> Option<crate::kvm::layers::LayeredDisk> {
         None
     }
-    /// The file of a machine's root disk, whether it exists or not. Its directory has all files of the machine.
+    /// Returns the path of a machine's root disk, whether or not it exists yet. Its directory holds all of
+    /// the machine's files.
     fn root_file(&self, id: &MachineId) -> Option<std::path::PathBuf> {
         self.root_disk(id).map(|disk| disk.active)
     }
-    /// Ends what still runs of a machine and removes every file of it.
+    /// Terminates the machine's process, if there is one, and removes all of its files.
     ///
     /// # Errors
-    /// When something stays behind.
+    /// Fails if a process or file is left behind.
     fn delete<'a>(&'a self, id: &'a MachineId) -> BoxFuture<'a, Result<(), HypervisorError>>;
 
-    /// A connection to a running machine's screen, which speaks RFB (RFC 6143), where [`Capabilities::vnc`] says so.
+    /// Connects to a running machine's screen, which speaks RFB (RFC 6143). Requires [`Capabilities::vnc`].
     ///
     /// # Errors
-    /// When it has none.
+    /// Fails if the machine has no screen.
     fn screen<'a>(&'a self, _: &'a MachineId) -> BoxFuture<'a, io::Result<Box<dyn ConsoleStream>>> {
         Box::pin(async { Err(io::ErrorKind::Unsupported.into()) })
     }

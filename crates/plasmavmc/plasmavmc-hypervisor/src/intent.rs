@@ -1,4 +1,5 @@
-//! The record of a machine: written and synced before its process exists.
+//! A machine's intent record. It is written and synced before the machine's process is spawned, so that the
+//! process can be found after a crash of its owner.
 
 use std::fs;
 use std::io::{self, Write};
@@ -10,52 +11,53 @@ use serde::{Deserialize, Serialize};
 use crate::kvm::Profile;
 use crate::{HypervisorError, MachineSpec, ProcessIdentity};
 
-/// Version of the record's format. Readers refuse a higher one.
+/// The newest format version of the record. Readers reject a higher one.
 const FORMAT: u32 = 2;
-/// Its file in the machine's folder.
+/// The record's file name in the machine's directory.
 pub(crate) const FILE: &str = "intent.json";
 
-/// How a machine came to its end.
+/// Why a machine's process exited.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Ended {
-    /// The guest switched itself off, by itself or because the power button was pressed.
+    /// The guest powered off, on its own or in response to the power button.
     PoweredOff,
-    /// The owner ended it while the guest ran.
+    /// The owner terminated the process while the guest was running.
     Forced,
-    /// The process vanished without anybody here having ended it.
+    /// The process exited without the owner terminating it.
     Crashed,
-    /// The host was booted since.
+    /// The host has rebooted since the machine was started.
     HostRebooted,
-    /// It was never started to the end.
+    /// The start never completed.
     NeverRan,
 }
 
-/// Where the process of a machine is.
+/// The process of a started machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Run {
     pub(crate) process: ProcessIdentity,
     pub(crate) started_at_unix_ms: i64,
 }
 
-/// The record.
+/// The persistent record of a machine's latest start.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Intent {
     pub(crate) format: u32,
     pub(crate) spec: MachineSpec,
     pub(crate) accelerator: String,
-    /// Boot of the host in which the start was intended.
+    /// The host's boot ID when the start was attempted.
     pub(crate) boot_id: String,
-    /// Filled once the process is known; absent means: it may or may not have been started.
+    /// Set once the process is known. If this and `ended` are `None`, a process may or may not have been
+    /// spawned.
     pub(crate) run: Option<Run>,
-    /// Filled once the process is known to be gone.
+    /// Set once the process is known to be gone.
     pub(crate) ended: Option<Ended>,
-    /// How QEMU was started.
+    /// The options that QEMU was started with.
     #[serde(default)]
     pub(crate) profile: Profile,
 }
 
-/// What is read of a record before the rest.
+/// The record's version field, which is parsed first so that a newer format gives a clear error.
 #[derive(Deserialize)]
 struct Versioned {
     format: u32,
@@ -64,7 +66,8 @@ struct Versioned {
 impl Intent {
     pub(crate) fn new(spec: MachineSpec, accelerator: &str, boot_id: String) -> Self {
         Self {
-            // An older agent would start the guest again with a BIOS and virtio devices.
+            // Non-default hardware needs the newer format, so that an older agent rejects the record instead
+            // of restarting the guest with a BIOS and virtio devices.
             format: if spec.hardware.is_default() { 1 } else { FORMAT },
             spec,
             accelerator: accelerator.to_owned(),
@@ -75,7 +78,7 @@ impl Intent {
         }
     }
 
-    /// Reads the record of a folder; `None` when there is none.
+    /// Reads the record in a machine's directory. Returns `None` if there is none.
     pub(crate) fn read(folder: &Path) -> Result<Option<Self>, HypervisorError> {
         let path = folder.join(FILE);
         let bytes = match fs::read(&path) {
@@ -97,7 +100,7 @@ impl Intent {
             .map_err(|e| bad(e.to_string()))
     }
 
-    /// Writes the record so that it survives a power cut, whole or not at all.
+    /// Writes the record atomically and durably.
     pub(crate) fn write(&self, folder: &Path) -> Result<(), HypervisorError> {
         let path = folder.join(FILE);
         let bytes = serde_json::to_vec_pretty(self)
@@ -106,7 +109,8 @@ impl Intent {
     }
 }
 
-/// Replaces `folder/name` by way of `NAME.part`, the temporary name that listings of a VM's files skip.
+/// Atomically replaces the file `name` in a machine's directory. The temporary file is `NAME.part`, which
+/// listings of a VM's files skip.
 pub(crate) fn write_durably(folder: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     let part = folder.join(format!("{name}.part"));
     durable::write_via(&part, &folder.join(name), 0o666, |file| file.write_all(bytes))

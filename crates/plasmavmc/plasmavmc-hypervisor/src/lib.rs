@@ -1,23 +1,25 @@
-//! Runs virtual machines on this host: one trait, one registry, and the backends: QEMU over QMP, and
-//! Firecracker over its API socket.
+//! Runs virtual machines on this host. The crate has one [`Hypervisor`] trait, a registry, and two backends:
+//! QEMU (over QMP) and Firecracker (over its API socket).
 //!
-//! What it deliberately does not know: the control plane, placement, epochs' meaning (it stores and
-//! returns them), image downloads, how a tap device came to be. It is given files and a finished
-//! network device and makes a process out of them.
+//! It does not know about the control plane, placement, the meaning of epochs (it only stores and returns
+//! them), image downloads, or how a tap device is set up. The caller provides files and a configured network
+//! device, and the crate starts a process with them. Throughout the crate, a *machine* is a VM, and its
+//! *owner* is the process that manages it, normally the node agent.
 //!
 //! Entry points: [`HypervisorRegistry::open`], [`Hypervisor`], [`Machine`]; the backends [`KvmBackend`] and
-//! [`FirecrackerBackend`]; [`kvm::probe::decide`] for QEMU's accelerator.
+//! [`FirecrackerBackend`]; [`kvm::probe::decide`] to choose QEMU's accelerator.
 //!
-//! A further backend is a module here and a line in `registry.rs`; nothing outside this crate knows
-//! the backends by name.
+//! To add a backend, add a module here and an entry in `registry.rs`. No code outside this crate knows the
+//! backends by name.
 //!
 //! Invariants:
-//! * An intent record is on disk, synced, before a process exists; so every process that this crate
-//!   started can be found again by a later incarnation of its owner.
-//! * A process is known by pid, start time and the host's boot id. Nothing is ever killed by name.
-//! * Machines are detached: they survive the end of the process that started them.
+//! * An intent record is synced to disk before a process is spawned, so a restarted owner can find every
+//!   process that this crate started.
+//! * A process is identified by its pid, its start time and the host's boot ID. Nothing is ever killed by
+//!   name.
+//! * Machines are detached: they outlive the process that started them.
 //! * A base image is only ever opened for reading; guests write to their own overlay.
-//! * The accelerator and every optional host feature are probed and reported; there is no silent fall-back.
+//! * The accelerator and every optional host feature are probed and reported; there is no silent fallback.
 
 mod boot;
 mod error;

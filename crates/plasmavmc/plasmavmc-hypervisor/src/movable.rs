@@ -1,7 +1,9 @@
-//! Machines that could be started on another host, for a guard, which is the owner of none of them.
+//! Finds the running machines that could be restarted on another host. The guard (the node's fencing agent)
+//! uses this, although it owns none of them.
 //!
-//! They are found as an owner finds them: by their records, and their processes by pid, start time and boot id, or,
-//! between a start and its record, by the folder that the process itself names. Nothing is found by name.
+//! Machines are found the same way as by their owner: through their intent records. A process is identified
+//! by its pid, start time and boot ID or, if it was spawned but not yet recorded, by the directory on its
+//! command line. No process is ever matched by name.
 
 use std::fs;
 use std::io;
@@ -11,30 +13,27 @@ use crate::folders::Claim;
 use crate::intent::Intent;
 use crate::{HypervisorError, MachineId, ProcessIdentity, firecracker, host_boot_id, kvm, process, registry};
 
-/// The backends that make processes, with the words by which these claim their folders.
+/// The backends that spawn processes, each with the function that reads a process's machine directory.
 const BACKENDS: [(&str, Claim); 3] = [
     ("microvm", kvm::claimed_folder),
     ("kvm", kvm::claimed_folder),
     ("firecracker", firecracker::claimed_folder),
 ];
 
-/// A movable machine that runs.
+/// A running machine that could be restarted on another host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MovableMachine {
-    /// Which.
     pub id: MachineId,
-    /// Its incarnation.
     pub epoch: u64,
-    /// Its process.
     pub process: ProcessIdentity,
 }
 
-/// The movable machines of all backends below an agent's data folder that run now.
+/// Returns the running movable machines of all backends under an agent's data directory.
 ///
-/// A record that cannot be read is reported and passed over: what is not known to be movable is not touched.
+/// An unreadable record is logged and skipped, so a machine that is not known to be movable is left alone.
 ///
 /// # Errors
-/// When a folder cannot be listed.
+/// Fails if a directory cannot be listed.
 pub fn movable_machines(data_dir: &Path) -> Result<Vec<MovableMachine>, HypervisorError> {
     let boot = host_boot_id();
     let mut found = Vec::new();

@@ -1,4 +1,4 @@
-//! Disks, their layers and a VM's other files survive a power cut. No guest runs.
+//! Checks that disks, their layers and a VM's other files survive a power cut. These tests run no guest.
 
 use std::fs;
 use std::path::Path;
@@ -20,7 +20,7 @@ fn vm() -> MachineId {
 }
 
 fn layered(scenario: &Scenario, name: &str) -> LayeredDisk {
-    // Aliases are repaired before QEMU starts.
+    // The `inode-*` aliases need not be durable, because they are repaired before QEMU starts.
     scenario.ignore("inode-*");
     LayeredDisk {
         volume: None,
@@ -39,7 +39,7 @@ fn image(scenario: &Scenario, name: &str) -> DiskSpec {
     }
 }
 
-/// Writes as a guest that never flushes.
+/// Writes to the disk like a guest that never flushes.
 fn write_unsynced(disk: &Path) {
     let mut command = Command::new("qemu-io");
     command.args(["-t", "unsafe", "-c", "write -q 0 64k"]).arg(disk);

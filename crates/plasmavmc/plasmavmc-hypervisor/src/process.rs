@@ -1,4 +1,4 @@
-//! Processes by pid, start time and boot id; never by name.
+//! Identifies and signals processes by pid, start time and boot ID, never by name.
 
 use std::fs;
 use std::os::fd::BorrowedFd;
@@ -10,23 +10,23 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 
-/// How often the end of a process is looked for.
+/// How often to check whether a process has exited.
 const POLL: Duration = Duration::from_millis(20);
 
-/// One process of one boot of one host. A pid alone comes again; the three together do not.
+/// Identifies one process. A pid alone can be reused, but the combination of pid, start time and boot ID
+/// cannot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProcessIdentity {
-    /// Process id.
     pub pid: u32,
     /// Start time in clock ticks since boot (field 22 of `/proc/PID/stat`).
     pub start_ticks: u64,
-    /// The host's boot id at the time.
+    /// The host's boot ID when the process was running.
     pub boot_id: String,
 }
 
-/// Id of the host's current boot.
+/// Returns the ID of the host's current boot.
 ///
-/// Empty when the kernel does not tell: then no process of an earlier run is taken for ours.
+/// The ID is empty if the kernel does not provide it. No recorded process is then considered alive.
 #[must_use]
 pub fn host_boot_id() -> String {
     fs::read_to_string("/proc/sys/kernel/random/boot_id")
@@ -34,21 +34,21 @@ pub fn host_boot_id() -> String {
         .unwrap_or_default()
 }
 
-/// Length of the clock tick in which Linux tells processor times, on every architecture.
+/// The length of the clock tick in which Linux reports CPU times, on every architecture.
 const TICK_MS: u64 = 10;
 
-/// What stands in `/proc/PID/stat` behind the command: field 3 is the first.
+/// Returns the fields of `/proc/PID/stat` that follow the command name, starting with field 3.
 fn stat(pid: u32) -> Option<String> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The second field is the command in brackets and may itself contain both spaces and brackets.
+    // The second field is the command name in parentheses, and may itself contain spaces and parentheses.
     Some(stat.get(stat.rfind(')')? + 2..)?.to_owned())
 }
 
-/// Processor time that a process has used, in milliseconds, if it exists.
+/// Returns the CPU time that a process has used, or `None` if the process does not exist.
 #[must_use]
 pub fn cpu_time_ms(pid: u32) -> Option<u64> {
     let stat = stat(pid)?;
-    // Fields 14 and 15: in user mode, and in the kernel.
+    // Fields 14 and 15 are the user and system times.
     let times = stat
         .split(' ')
         .skip(11)
@@ -57,7 +57,7 @@ pub fn cpu_time_ms(pid: u32) -> Option<u64> {
     Some(times.sum::<Option<u64>>()? * TICK_MS)
 }
 
-/// Start time and state letter of a process, if it exists.
+/// Returns the start time and the state letter of a process, or `None` if it does not exist.
 fn start_ticks(pid: u32) -> Option<(u64, char)> {
     let stat = stat(pid)?;
     let mut fields = stat.split(' ');
@@ -67,7 +67,7 @@ fn start_ticks(pid: u32) -> Option<(u64, char)> {
 }
 
 impl ProcessIdentity {
-    /// The identity of a process that runs now.
+    /// Returns the identity of the process that currently has this pid.
     #[must_use]
     pub fn of(pid: u32) -> Option<Self> {
         let (start_ticks, _) = start_ticks(pid)?;
@@ -78,7 +78,8 @@ impl ProcessIdentity {
         })
     }
 
-    /// Whether exactly this process still runs. A zombie does not: it holds no file any more.
+    /// Whether this exact process is still running. A zombie counts as exited, because it no longer holds any
+    /// files.
     #[must_use]
     pub fn is_alive(&self) -> bool {
         !self.boot_id.is_empty()
@@ -86,31 +87,23 @@ impl ProcessIdentity {
             && start_ticks(self.pid).is_some_and(|(ticks, state)| ticks == self.start_ticks && state != 'Z')
     }
 
-    /// Kills it if it still is this process.
-    ///
-    /// # Errors
-    /// What the system says.
+    /// Sends `SIGKILL`, unless the process has already exited.
     pub fn kill(&self) -> Result<(), Errno> {
         self.signal(Signal::SIGKILL)
     }
 
-    /// Makes it stand still, if it still is this process.
-    ///
-    /// # Errors
-    /// What the system says.
+    /// Sends `SIGSTOP`, unless the process has already exited.
     pub fn stand_still(&self) -> Result<(), Errno> {
         self.signal(Signal::SIGSTOP)
     }
 
-    /// Lets it go on.
-    ///
-    /// # Errors
-    /// What the system says.
+    /// Sends `SIGCONT`, unless the process has already exited.
     pub fn go_on(&self) -> Result<(), Errno> {
         self.signal(Signal::SIGCONT)
     }
 
     fn signal(&self, signal: Signal) -> Result<(), Errno> {
+        // The pid may have been reused by an unrelated process.
         if !self.is_alive() {
             return Ok(());
         }
@@ -123,7 +116,7 @@ impl ProcessIdentity {
         }
     }
 
-    /// Waits for its end; false when it still lives after `limit`.
+    /// Waits for the process to exit. Returns `false` if it is still alive after `limit`.
     pub(crate) async fn wait_end(&self, limit: Duration) -> bool {
         let ended = async {
             while self.is_alive() {
@@ -134,7 +127,7 @@ impl ProcessIdentity {
     }
 }
 
-/// Arguments of a process; empty for kernel threads and for those that are gone.
+/// Returns the command line of a process. It is empty for kernel threads and for processes that have exited.
 pub(crate) fn arguments(pid: u32) -> Vec<String> {
     fs::read(format!("/proc/{pid}/cmdline"))
         .map(|raw| {
@@ -146,7 +139,7 @@ pub(crate) fn arguments(pid: u32) -> Vec<String> {
         .unwrap_or_default()
 }
 
-/// All process ids of the moment.
+/// Returns the IDs of all current processes.
 pub(crate) fn all() -> Vec<u32> {
     fs::read_dir("/proc")
         .map(|dir| {
@@ -157,16 +150,17 @@ pub(crate) fn all() -> Vec<u32> {
         .unwrap_or_default()
 }
 
-/// Keeps files that whoever started this process left open (a lock, a log) from the machines, which would
-/// hold them for as long as they live. What this program opens itself is never passed on anyway.
+/// Marks all descriptors above stderr close-on-exec. Otherwise machines would inherit files that our parent
+/// left open (a lock, a log) and hold them for as long as they run. Files that this program opens itself are
+/// already close-on-exec.
 #[expect(unsafe_code, reason = "a file that is only known by its number is borrowed")]
 pub(crate) fn keep_inherited_files() {
     let open = fs::read_dir("/proc/self/fd").into_iter().flatten().flatten();
     let numbers = open.filter_map(|e| e.file_name().to_str()?.parse::<i32>().ok());
     for number in numbers.filter(|n| *n > nix::libc::STDERR_FILENO) {
-        // SAFETY: the number is used for this one call only, which reads and writes no memory; if the
-        // file has been closed meanwhile the call fails, if another has taken its number, that one
-        // is not to be passed on either.
+        // SAFETY: the descriptor is borrowed only for this one call, which reads and writes no memory. If it
+        // has been closed in the meantime, the call fails. If it has been reused for another file, that file
+        // must not be inherited either.
         let file = unsafe { BorrowedFd::borrow_raw(number) };
         let _ = fcntl(file, FcntlArg::F_SETFD(FdFlag::FD_CLOEXEC));
     }

@@ -1,7 +1,7 @@
-//! Backends by name: the only place that knows them all.
+//! The registry of backends by name. This is the only module that knows all of them.
 //!
-//! Adding one: a module with a [`Hypervisor`], and a line in [`open_backend`]. Whoever uses this crate
-//! passes names and settings through without reading them.
+//! To add a backend, write a module that implements [`Hypervisor`] and add a match arm to [`open_backend`].
+//! Users of this crate pass backend names and settings through without interpreting them.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -13,45 +13,44 @@ use serde_json::Value;
 use crate::kvm::probe;
 use crate::{FirecrackerBackend, Hypervisor, HypervisorError, KvmBackend, Preference};
 
-/// Name that an empty wish stands for.
+/// The backend that is used when none is named.
 const DEFAULT: &str = "kvm";
-/// What [`open_backend`] knows.
+/// The names that [`open_backend`] accepts.
 #[cfg(not(feature = "fake"))]
 const KNOWN: &[&str] = &["firecracker", "kvm", "microvm"];
 #[cfg(feature = "fake")]
 const KNOWN: &[&str] = &["firecracker", "imitation", "kvm", "microvm"];
 
-/// What the host offers to every backend.
+/// The host settings that all backends share.
 #[derive(Debug, Clone)]
 pub struct Host {
-    /// Folder for the backends' folders.
+    /// The parent of each backend's directory.
     pub data_dir: PathBuf,
-    /// What QEMU's guests should run on.
+    /// The preferred accelerator for QEMU guests.
     pub accelerator: Preference,
-    /// The tiny image, whose kernel KVM is tried with.
+    /// The minimal guest image whose kernel is booted to test KVM.
     pub probe_image: Option<PathBuf>,
-    /// Where the verdict on KVM is kept.
+    /// The directory in which the result of the KVM probe is cached.
     pub verdict_dir: PathBuf,
 }
 
-/// The hypervisors of this host. Only backends that can really run are entered.
+/// The hypervisors of this host. Only backends that can actually run are registered.
 #[derive(Debug, Clone, Default)]
 pub struct HypervisorRegistry {
     backends: BTreeMap<&'static str, Arc<dyn Hypervisor>>,
 }
 
 impl HypervisorRegistry {
-    /// An empty one.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// QEMU, and every backend that `settings` names, each with its own settings.
+    /// Opens the `kvm` backend and every backend that `settings` names, each with its own settings.
     ///
     /// # Errors
-    /// For a name that no backend has, for settings that its backend does not know, and when a backend
-    /// cannot run here: none is left out silently.
+    /// Fails on an unknown backend name, on unknown settings, and if a backend cannot run on this host. No
+    /// backend is skipped silently.
     pub async fn open(host: &Host, settings: &BTreeMap<String, Value>) -> Result<Self, HypervisorError> {
         let mut registry = Self::new();
         let without = Value::Object(serde_json::Map::new());
@@ -65,15 +64,15 @@ impl HypervisorRegistry {
         Ok(registry)
     }
 
-    /// Enters a backend under its own name; a second of that name replaces the first.
+    /// Registers a backend under its name, replacing any backend of the same name.
     pub fn register(&mut self, backend: Arc<dyn Hypervisor>) {
         self.backends.insert(backend.name(), backend);
     }
 
-    /// The backend of that name; an empty name means `kvm`.
+    /// Returns the backend with this name. An empty name means `kvm`.
     ///
     /// # Errors
-    /// [`HypervisorError::Unknown`] with the names that there are.
+    /// Returns [`HypervisorError::Unknown`], which lists the registered names.
     pub fn get(&self, name: &str) -> Result<&Arc<dyn Hypervisor>, HypervisorError> {
         let wanted = if name.is_empty() { DEFAULT } else { name };
         self.backends.get(wanted).ok_or_else(|| HypervisorError::Unknown {
@@ -86,14 +85,12 @@ impl HypervisorRegistry {
         })
     }
 
-    /// All of them.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<dyn Hypervisor>> {
         self.backends.values()
     }
 }
 
-/// Makes one backend. Each has a folder of its own; QEMU's is older than the others and named `vms`.
-/// The settings of `kvm`, `qemu`, apply to `microvm` too.
+/// Opens one backend in its own directory. `microvm` also uses the QEMU settings of the `kvm` backend.
 async fn open_backend(
     name: &str,
     host: &Host,
@@ -137,6 +134,7 @@ fn read<T: DeserializeOwned>(name: &str, settings: &Value) -> Result<T, Hypervis
         .map_err(|e| HypervisorError::Invalid(format!("settings of hypervisor `{name}`: {e}")))
 }
 
+/// Returns a backend's directory. That of `kvm` has no suffix because it predates the other backends.
 pub(crate) fn folder_of(data_dir: &Path, name: &str) -> PathBuf {
     if name == DEFAULT {
         data_dir.join("vms")

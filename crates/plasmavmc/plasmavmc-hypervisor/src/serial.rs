@@ -1,4 +1,4 @@
-//! What a machine's serial console leaves on disk, and connections to sockets in machines' folders.
+//! The log of a machine's serial console, and access to the Unix sockets in a machine's directory.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom};
@@ -11,13 +11,13 @@ use tokio::net::{UnixListener, UnixStream};
 
 use crate::intent::write_durably;
 
-/// The console's log is cut to [`KEPT_LOG`] when it is larger than this.
+/// The size above which the console log is rotated.
 const MAX_LOG: u64 = 1 << 20;
-/// What is kept of it.
+/// How much of the log's tail is kept when it is rotated.
 const KEPT_LOG: usize = 256 << 10;
-/// File names in a machine's folder.
+/// The console log's file name in a machine's directory.
 pub(crate) const CONSOLE_LOG: &str = "console.log";
-/// The working directory of a confined QEMU.
+/// The subdirectory that holds the sockets of a confined QEMU, and is its working directory.
 pub(crate) const SOCKETS: &str = "sockets";
 const OLD_LOG: &str = "console.log.old";
 
@@ -26,9 +26,11 @@ pub trait ConsoleStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> ConsoleStream for T {}
 
-/// Where the sockets of the VM in `folder` are. A confined QEMU owns that directory, so nothing in it is trusted.
+/// Returns the directory that holds a VM's sockets. A confined QEMU owns that directory, so nothing in it is
+/// trusted.
 fn socket_directory(folder: &Path) -> PathBuf {
-    // The directory itself may be left over from before an older build started the guest.
+    // Test the monitor's symlink, not the subdirectory: the subdirectory may be left over from an earlier run
+    // if an older build started the guest.
     if folder.join(crate::kvm::MONITOR).is_symlink() {
         folder.join(SOCKETS)
     } else {
@@ -36,12 +38,12 @@ fn socket_directory(folder: &Path) -> PathBuf {
     }
 }
 
-/// Where the socket `name` of the VM in `folder` is.
 pub(crate) fn socket_path(folder: &Path, name: &str) -> PathBuf {
     socket_directory(folder).join(name)
 }
 
-/// Connects to a socket of the VM in `folder`, however long its path is. Follows no symbolic link.
+/// Connects to a VM's socket without following a symbolic link. Going through `/proc/self/fd` avoids the
+/// length limit on socket paths.
 pub(crate) async fn connect(folder: &Path, name: &str) -> io::Result<UnixStream> {
     let flags = nix::libc::O_PATH | nix::libc::O_NOFOLLOW;
     let socket = File::options()
@@ -51,7 +53,8 @@ pub(crate) async fn connect(folder: &Path, name: &str) -> io::Result<UnixStream>
     UnixStream::connect(format!("/proc/self/fd/{}", socket.as_raw_fd())).await
 }
 
-/// Makes a socket for the VM in `folder` in the place of what is there, however long its path is.
+/// Creates a listening socket for a VM, replacing any file of that name. Going through `/proc/self/fd` avoids
+/// the length limit on socket paths.
 pub(crate) fn listen(folder: &Path, name: &str) -> io::Result<UnixListener> {
     let directory = File::open(socket_directory(folder))?;
     let path = format!("/proc/self/fd/{}/{name}", directory.as_raw_fd());
@@ -64,7 +67,7 @@ pub(crate) fn listen(folder: &Path, name: &str) -> io::Result<UnixListener> {
     Ok(listener)
 }
 
-/// The last `max` bytes of a file; empty when there is none.
+/// Returns the last `max` bytes of a file, or nothing if the file does not exist.
 pub(crate) fn tail(path: &Path, max: usize) -> io::Result<Vec<u8>> {
     let mut file = match File::open(path) {
         Ok(file) => file,
@@ -78,7 +81,7 @@ pub(crate) fn tail(path: &Path, max: usize) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// The last bytes of the console of a folder, at most `max`.
+/// Returns the last `max` bytes of a machine's console output, including the rotated log.
 pub(crate) fn history(folder: &Path, max: usize) -> io::Result<Vec<u8>> {
     let recent = tail(&folder.join(CONSOLE_LOG), max)?;
     if recent.len() >= max {
@@ -89,7 +92,7 @@ pub(crate) fn history(folder: &Path, max: usize) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Cuts the console's log of a folder when it has grown too large.
+/// Rotates the console log if it has grown too large.
 pub(crate) fn trim(folder: &Path) -> io::Result<()> {
     let path = folder.join(CONSOLE_LOG);
     let size = match fs::metadata(&path) {

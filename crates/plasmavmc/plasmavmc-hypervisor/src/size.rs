@@ -2,36 +2,34 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Without an explicit limit a guest can grow to this multiple of what it was started with.
+/// Without an explicit limit, a guest can grow to this multiple of its initial size.
 const DEFAULT_FACTOR: u32 = 4;
 const DEFAULT_MAX_VCPUS: u32 = 64;
-/// Linux sets 64 MiB aside for bounce buffers once memory can appear above 4 GiB, which smaller guests would miss.
+/// Smaller guests get no memory hot-plug by default. Linux reserves 64 MiB for bounce buffers once memory can
+/// appear above 4 GiB, which they cannot spare.
 const MIN_MEMORY_FOR_HOTPLUG_MIB: u64 = 1 << 10;
-/// Fits the 39 address bits of desktop processors.
+/// Chosen to fit the 39 physical address bits of desktop processors.
 const DEFAULT_MAX_MEMORY_MIB: u64 = 256 << 10;
 
-/// What a running machine has.
+/// The current resources of a running machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MachineSize {
-    /// Virtual CPUs.
     pub vcpus: u32,
-    /// Memory in MiB.
     pub memory_mib: u64,
-    /// Size of the root disk in bytes; 0 if it boots from a volume.
+    /// Size of the root disk; 0 if the machine boots from a volume.
     pub disk_bytes: u64,
 }
 
-/// How far a machine can grow by hot-plug. A limit that is not above what it starts with leaves no room.
+/// How far a machine can grow by hot-plug. A limit at or below the initial size allows no growth.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HotplugLimits {
-    /// Most virtual CPUs.
     pub max_vcpus: u32,
-    /// Most memory in MiB.
     pub max_memory_mib: u64,
 }
 
 impl HotplugLimits {
-    /// The limits of a machine that starts with `vcpus` and `memory_mib`, with defaults for those that are not given.
+    /// Returns the limits for a machine that starts with `vcpus` and `memory_mib`, using defaults for limits
+    /// that are `None`.
     #[must_use]
     pub fn new(vcpus: u32, memory_mib: u64, max_vcpus: Option<u32>, max_memory_mib: Option<u64>) -> Self {
         let default_memory = if memory_mib < MIN_MEMORY_FOR_HOTPLUG_MIB {

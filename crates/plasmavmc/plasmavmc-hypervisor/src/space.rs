@@ -1,4 +1,4 @@
-//! The free space that merges and copies leave to guests and to the cluster's stores.
+//! Keeps merges and copies from using the disk space that is reserved for guests and the cluster's stores.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -7,21 +7,25 @@ pub use hearth_disk::RESERVE_BYTES;
 
 use crate::HypervisorError;
 
-/// What one job may take from the reserve. Deleting a snapshot must still free space on a full disk.
+/// How much one job may write even if that cuts into the reserve, so that deleting a snapshot can still free
+/// space on a full disk.
 const SMALL_JOB_BYTES: u64 = 32 << 20;
 const POLL: Duration = Duration::from_millis(50);
 
-/// The free space of the file system on which `path` is, or would be created. `None` if it reports no size.
+/// Returns the free space on the file system where `path` is or would be created, or `None` if it reports no
+/// size.
 #[must_use]
 pub fn free_bytes(path: &Path) -> Option<u64> {
     hearth_disk::Space::of(path).map(|space| space.free_bytes)
 }
 
+/// Returns the free space that a job must leave. This is normally the reserve, but a job may always use
+/// `SMALL_JOB_BYTES` or half of the free space, whichever is less.
 fn floor_bytes(free_bytes: u64) -> u64 {
     RESERVE_BYTES.min(free_bytes - SMALL_JOB_BYTES.min(free_bytes / 2))
 }
 
-/// The free space that one job must leave.
+/// The amount of free space that one job must leave on its file system.
 #[derive(Debug, Clone)]
 pub struct Reserve {
     path: PathBuf,
@@ -29,7 +33,7 @@ pub struct Reserve {
 }
 
 impl Reserve {
-    /// For a job that is about to write to `path`.
+    /// Computes the reserve for a job that is about to write to `path`.
     #[must_use]
     pub fn new(path: &Path) -> Self {
         Self {
@@ -42,10 +46,7 @@ impl Reserve {
         &self.path
     }
 
-    /// Checks that the job may write `needed_bytes` more.
-    ///
-    /// # Errors
-    /// [`HypervisorError::NoSpace`].
+    /// Returns [`HypervisorError::NoSpace`] unless the job may write another `needed_bytes`.
     pub fn check(&self, needed_bytes: u64) -> Result<(), HypervisorError> {
         match free_bytes(&self.path) {
             Some(free_bytes) if free_bytes < self.floor_bytes.saturating_add(needed_bytes) => {
@@ -59,7 +60,8 @@ impl Reserve {
         }
     }
 
-    /// Returns once the job has to stop.
+    /// Waits until the free space has fallen below the reserve, and returns the error with which the job must
+    /// stop.
     pub async fn reached(&self) -> HypervisorError {
         loop {
             if let Err(error) = self.check(0) {

@@ -1,4 +1,4 @@
-//! What a machine is made of.
+//! The specification of a machine, and its validation.
 
 use std::fmt;
 use std::net::SocketAddrV4;
@@ -8,20 +8,20 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Hardware, HypervisorError};
 
-/// Smallest memory that a guest is started with: below it kernels do not come up.
+/// The minimum memory of a guest. Kernels do not boot with less.
 const MIN_MEMORY_MIB: u64 = 32;
-/// Largest number of virtual CPUs that q35 takes without an IOMMU.
+/// The maximum number of vCPUs that q35 supports without an IOMMU.
 pub(crate) const MAX_VCPUS: u32 = 255;
 
-/// Name of a machine on this host; also the name of its folder.
+/// The ID of a machine on this host, which is also the name of its directory.
 ///
-/// 1 to 64 characters out of `0-9`, `a-z` and `-`, not starting with `-`: it can never leave its folder.
+/// It has 1 to 64 characters from `0-9`, `a-z` and `-`, and does not start with `-`, so it is safe as a path
+/// component.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct MachineId(String);
 
 impl MachineId {
-    /// The text.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -68,7 +68,7 @@ pub enum ImageFormat {
 }
 
 impl ImageFormat {
-    /// The name that QEMU knows it by.
+    /// Returns QEMU's name for the format.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -81,16 +81,15 @@ impl ImageFormat {
 /// The root disk: an overlay over a base image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskSpec {
-    /// The base image; absolute, only read. Empty for a disk without one.
+    /// The absolute path of the base image, which is only read. Empty if the disk has no base image.
     pub image: PathBuf,
-    /// Its format.
     pub format: ImageFormat,
-    /// Size of the overlay in bytes; 0 takes the image's virtual size.
+    /// Size of the overlay. 0 means the image's virtual size.
     pub size_bytes: u64,
 }
 
 impl DiskSpec {
-    /// A disk of zeros, without a base image.
+    /// Returns a zero-filled disk without a base image.
     #[must_use]
     pub fn empty(size_bytes: u64) -> Self {
         Self {
@@ -107,22 +106,22 @@ impl DiskSpec {
     }
 }
 
-/// Name of a volume: a UUID in its usual form.
+/// The ID of a volume: a lower-case, hyphenated UUID.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct DiskId(String);
 
-/// What the guest sees of a volume's name: virtio has room for so many bytes.
+/// The maximum length of a virtio disk's serial number.
 const SERIAL_BYTES: usize = 20;
 
 impl DiskId {
-    /// The text.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// The serial number that the guest sees: the last 20 characters (the first ones tell the time, and may be alike).
+    /// Returns the serial number that the guest sees: the last 20 characters of the ID. The first ones encode
+    /// a timestamp and may be the same for several volumes.
     #[must_use]
     pub fn serial(&self) -> &str {
         self.0
@@ -181,14 +180,13 @@ impl fmt::Display for DiskId {
 /// A volume of a machine: an existing qcow2 file or RBD image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeDisk {
-    /// Which.
     pub id: DiskId,
-    /// Its file; absolute.
+    /// The absolute path of the volume's file.
     pub path: PathBuf,
-    /// The image that has the data. `path` then names no file.
+    /// The RBD image that holds the data. If it is set, there is no file at `path`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rbd: Option<crate::rbd::RbdImage>,
-    /// Replaces [`DiskId::serial`].
+    /// Overrides [`DiskId::serial`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub serial: Option<String>,
 }
@@ -196,64 +194,56 @@ pub struct VolumeDisk {
 /// A volume that a running machine has open.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PluggedDisk {
-    /// Which.
     pub id: DiskId,
-    /// The guest has it; else only the process has its file open.
+    /// Whether the volume is attached to the guest. If not, only the process has its file open.
     pub in_guest: bool,
-    /// Its size in bytes.
     pub size_bytes: u64,
 }
 
-/// One TCP port of the host that leads to a port of the guest (user network).
+/// A TCP port of the host that is forwarded to a port of the guest in the user-mode network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Forward {
-    /// Where the host listens.
+    /// The address that the host listens on.
     pub host: SocketAddrV4,
-    /// The guest's port.
     pub guest_port: u16,
 }
 
-/// How the guest's network card reaches the world.
+/// The host side of a guest's network card.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NetBackend {
-    /// A tap device that exists already.
-    Tap {
-        /// Its name.
-        ifname: String,
-    },
-    /// QEMU's user-mode network: no privilege, only the given forwards.
+    /// An existing tap device.
+    Tap { ifname: String },
+    /// QEMU's user-mode network. It needs no privileges, and the guest is reachable only through the given
+    /// forwards.
     User {
-        /// Ports of the host that lead to the guest.
         forwards: Vec<Forward>,
-        /// Whether the guest may open connections of its own. It then also reaches the host's
-        /// loopback services (by 10.0.2.2), which is why the default of the agent is no.
+        /// Whether the guest may open outbound connections. It can then also reach the host's loopback
+        /// services (at 10.0.2.2), so the agent disables this by default.
         outbound: bool,
     },
 }
 
-/// The network card.
+/// The primary network card.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NicSpec {
     /// MAC address, six hexadecimal pairs.
     pub mac: String,
-    /// What is behind it.
     pub backend: NetBackend,
 }
 
 /// Identifies a secondary NIC of a machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NicId {
-    /// Its number, from 1.
+    /// The NIC's position, starting at 1.
     pub index: u8,
-    /// Tells apart NICs that had the same index.
+    /// Distinguishes NICs that had the same index at different times.
     pub serial: u64,
 }
 
-/// A further network card, which can be hot-plugged.
+/// An additional network card, which can be hot-plugged.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SecondaryNic {
-    /// Its identity.
     pub id: NicId,
     /// MAC address, six hexadecimal pairs.
     pub mac: String,
@@ -290,75 +280,78 @@ fn validate_nic(mac: &str, tap: Option<&str>) -> Result<(), HypervisorError> {
 /// Everything that a backend needs to start a machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MachineSpec {
-    /// Which machine.
     pub id: MachineId,
-    /// Incarnation, stored and returned.
+    /// The VM's epoch. This crate only stores and returns it.
     pub epoch: u64,
-    /// Version of the specification, stored and returned.
+    /// The version of the specification. This crate only stores and returns it.
     pub generation: u64,
-    /// Name for people; shown in process lists.
+    /// A human-readable name, shown in process lists.
     pub name: String,
     /// Virtual CPUs, 1 to 255.
     pub vcpus: u32,
     /// Memory in MiB, at least 32.
     pub memory_mib: u64,
-    /// How far it can grow while it runs.
+    /// How far the machine can grow while it runs.
     #[serde(default)]
     pub hotplug: crate::HotplugLimits,
-    /// Root disk.
     pub disk: DiskSpec,
     /// Read-only drive with a NoCloud seed, if any.
     pub seed: Option<PathBuf>,
-    /// The URL at which a guest finds the files of a NoCloud seed, with a `/` at its end.
+    /// The URL from which the guest can fetch its NoCloud seed. It ends with `/`.
     #[serde(default)]
     pub seed_url: Option<String>,
-    /// Network card, if any.
+    /// The primary network card, if any.
     pub nic: Option<NicSpec>,
-    /// It could be started on another host: the guard of this one stops it when it loses its lease.
+    /// Whether the machine may be restarted on another host. If so, this host's guard (fencing agent) stops
+    /// it when the host loses its lease.
     #[serde(default)]
     pub movable: bool,
-    /// A volume in the place of the overlay: it boots from it.
+    /// A volume to boot from instead of the overlay.
     #[serde(default)]
     pub boot_volume: Option<VolumeDisk>,
-    /// Volumes that it has from the start on.
+    /// The volumes attached at startup.
     #[serde(default)]
     pub volumes: Vec<VolumeDisk>,
-    /// It boots from a new overlay over this image, for this run only; the disk that it would boot from is its last one.
+    /// A rescue image. For this run only, the machine boots from a new overlay over the image, and its usual
+    /// boot disk is attached as the last disk.
     #[serde(default)]
     pub rescue: Option<DiskSpec>,
-    /// Its CPU model and machine type.
+    /// The CPU model and machine type.
     #[serde(default)]
     pub platform: crate::Platform,
-    /// Its firmware and emulated devices.
+    /// The firmware and emulated devices.
     #[serde(default, skip_serializing_if = "Hardware::is_default")]
     pub hardware: Hardware,
     /// The SMBIOS UUID. Default: `id`.
     #[serde(default)]
     pub uuid: Option<String>,
-    /// Replaces the serial number of the boot disk.
+    /// Overrides the serial number of the boot disk.
     #[serde(default)]
     pub root_serial: Option<String>,
 }
 
 impl MachineSpec {
-    /// What leads cloud-init to the seed's URL: as the machine's serial number, or on its kernel's command line.
+    /// Returns the setting that points cloud-init to the seed's URL. It is passed as the machine's serial
+    /// number or on the kernel command line.
     ///
-    /// Without `dsmode=net`, cloud-init 22 fetches the seed and then skips keys and user data. `ds=nocloud-net` would cure that
-    /// too, but is deprecated since 24.1. The URL is named even when there is a drive: an image that has no driver for the drive
-    /// when `ds-identify` runs would otherwise switch cloud-init off.
+    /// Without `dsmode=net`, cloud-init 22 fetches the seed and then skips keys and user data.
+    /// `ds=nocloud-net` would also fix that, but is deprecated since 24.1. The URL is passed even if there is
+    /// a seed drive, because an image that has no driver for the drive when `ds-identify` runs would
+    /// otherwise disable cloud-init.
     pub(crate) fn seed_source(&self) -> Option<String> {
         self.seed_url
             .as_ref()
             .map(|url| format!("ds=nocloud;dsmode=net;s={url}"))
     }
 
-    /// Whether the seed drive of a q35 machine is a CD-ROM, which takes none of the names `/dev/vdX` from volumes. A drive that
-    /// is the guest's only source of settings is the second virtio disk, where guests already expect it.
+    /// Whether the seed drive of a q35 machine is a CD-ROM, which does not take a `/dev/vdX` name away from
+    /// volumes. If there is no seed URL, the drive is the guest's only source of settings and is attached as
+    /// the second virtio disk, where guests already expect it.
     pub(crate) fn has_seed_cdrom(&self) -> bool {
         self.seed.is_some() && self.seed_url.is_some()
     }
 
-    /// For backends whose machines have their root disk and no other.
+    /// Rejects non-default hardware, volumes and rescue images, for backends that support only a root disk.
     pub(crate) fn expect_one_disk(&self, hypervisor: &'static str) -> Result<(), HypervisorError> {
         if !self.hardware.is_default() {
             return Err(HypervisorError::Unsupported {
@@ -376,10 +369,10 @@ impl MachineSpec {
         })
     }
 
-    /// Checks the ranges; backends call it before they touch anything.
+    /// Validates the specification. Backends call this before they change anything.
     ///
     /// # Errors
-    /// [`HypervisorError::Invalid`] with the first value that does not fit.
+    /// Returns [`HypervisorError::Invalid`] for the first invalid value.
     pub fn validate(&self) -> Result<(), HypervisorError> {
         let invalid = |what: String| Err(HypervisorError::Invalid(what));
         if self.vcpus == 0 || self.vcpus > MAX_VCPUS {

@@ -8,7 +8,7 @@ use nix::libc::{EINVAL, IFF_MULTI_QUEUE, IFF_NO_PI, IFF_TAP, IFF_VNET_HDR, c_int
 
 use ioctl::{InterfaceRequest, tun_set_iff, tun_set_persist};
 
-/// Longest name of a network device.
+/// The size of a network device name, including its terminating NUL (`IFNAMSIZ`).
 const NAME_BYTES: usize = 16;
 
 #[allow(unreachable_pub, reason = "the macros generate public functions")]
@@ -59,17 +59,12 @@ fn open_queue(name: &str, flags: c_int) -> io::Result<File> {
 }
 
 /// Opens the guest's side of a single-queue tap device, for plain Ethernet frames.
-///
-/// # Errors
-/// What the kernel reports.
 pub fn open(name: &str) -> io::Result<File> {
     open_queue(name, 0)
 }
 
-/// Creates a tap device that outlives this process. An existing device is kept as it is, since a guest may be using it.
-///
-/// # Errors
-/// What the kernel reports.
+/// Creates a tap device that outlives this process. An existing device is left unchanged, because a guest may
+/// be using it.
 pub fn create(name: &str, multiqueue: bool) -> io::Result<()> {
     if nix::net::if_::if_nametoindex(name).is_ok() {
         return Ok(());

@@ -1,4 +1,4 @@
-//! Keeps an `EdgeState` current by watch. Every server has one.
+//! Keeps an `EdgeState` up to date from a Chainfire watch. Every server runs its own cache.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -14,11 +14,11 @@ use tokio::sync::watch;
 
 use super::state::{EdgeState, VmSummary};
 
-/// The cache. Clones share it.
+/// A handle to the cached state. Clones share the same state.
 #[derive(Clone, Debug)]
 pub struct EdgeCache {
     state: Arc<Mutex<EdgeState>>,
-    /// Whether it has been loaded. Sent again after every change that may alter a plan.
+    /// Whether the cache has been loaded. The value is sent again after every change that may alter a plan.
     changes: watch::Sender<bool>,
 }
 
@@ -96,7 +96,7 @@ impl EdgeCache {
         self.changes.subscribe()
     }
 
-    /// The plan of a node; `None` until the cache is loaded.
+    /// Returns the plan for `node`, or `None` until the cache is loaded.
     pub fn plan(&self, node: &Name) -> Option<EdgePlan> {
         let is_loaded = *self.changes.borrow();
         is_loaded.then(|| self.lock().plan(node))

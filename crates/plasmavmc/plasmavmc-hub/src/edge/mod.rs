@@ -1,5 +1,5 @@
-//! External addresses in the background: a cache kept by watch, the plan that each agent gets from it, and the placement of
-//! load balancers.
+//! Background handling of external addresses (floating IPs and load balancers): a cache that follows a
+//! Chainfire watch, the per-node plans computed from it, and the placement of load balancers.
 
 pub mod cache;
 pub mod placement;

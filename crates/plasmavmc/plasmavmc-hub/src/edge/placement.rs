@@ -1,4 +1,5 @@
-//! Gives each load balancer a node, and each of its backends relay ports. Runs on the server that holds the election.
+//! Assigns a node to each load balancer and relay ports to each of its backends. Runs only on the elected
+//! leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -15,11 +16,12 @@ use super::cache::EdgeCache;
 use super::state::EdgeState;
 use crate::node_cache::NodeCache;
 
-/// Above Linux's ephemeral ports.
+/// The range that relay ports are allocated from. It lies above Linux's ephemeral ports.
 const RELAY_PORTS: RangeInclusive<u16> = 61_000..=65_535;
-/// Most backends of a load balancer.
+/// Maximum number of backends per load balancer.
 const MAX_BACKENDS: usize = 100;
-/// How soon a drained or upgraded node is noticed, and a failed write is repeated.
+/// Interval between passes. It bounds how long it takes to notice a drained or upgraded node and to retry a
+/// failed write.
 const PERIOD: Duration = Duration::from_secs(2);
 
 /// The live nodes that can run load balancers, and whether each is being drained.
@@ -49,24 +51,27 @@ async fn place(store: &Store, cache: &EdgeCache, nodes: &NodeCache, leader: &Com
         }
     }
     for mut write in writes {
+        // The leader guard makes the write fail if this server has lost the election.
         write.guards.push(leader.clone());
-        // A record that has changed meanwhile comes back through the cache.
+        // If the record has changed in the meantime, the write does not apply. The cache then delivers the
+        // new record and triggers another pass.
         store.write_edge(write).await?;
     }
     Ok(Next::Idle)
 }
 
-/// What one pass has given out.
+/// The nodes and ports allocated during one placement pass.
 struct Pass<'a> {
     candidates: &'a Candidates,
+    /// Number of load balancers on each node.
     load: BTreeMap<Name, usize>,
-    /// The ports of stored relays. One that is freed in this pass is not given out in it.
+    /// The ports of all stored relays. A port that this pass frees is not reused in the same pass.
     stored: BTreeSet<u16>,
     given: BTreeSet<u16>,
 }
 
 impl EdgeState {
-    /// The records of the projects in which a load balancer's node or relays have to change.
+    /// Returns the updated records of the projects in which a load balancer's node or relays have to change.
     pub(super) fn placed(&self, candidates: &Candidates) -> Vec<(ProjectId, EdgeRecord)> {
         let mut pass = Pass {
             candidates,
@@ -104,6 +109,8 @@ impl EdgeState {
         changed
     }
 
+    /// Returns one relay for each backend and service. An existing relay keeps its port if the port is still
+    /// usable.
     fn wanted_relays(&self, project: ProjectId, balancer: &LoadBalancer, pass: &mut Pass<'_>) -> Vec<Relay> {
         let settings = &balancer.settings;
         let services: BTreeSet<_> = settings
@@ -114,7 +121,8 @@ impl EdgeState {
         let backends = vms.filter(|(_, vm)| {
             vm.running && vm.nics.contains_key(&0) && vm.labels.matches(&settings.selector)
         });
-        // A backend on the load balancer's own machine is relayed through the load balancer's address.
+        // A backend on the load balancer's own node is relayed through the load balancer's address, so a
+        // relay port must not collide with a listener port.
         let is_listener = |port: u16| settings.listeners.iter().any(|listener| listener.port == port);
         let mut relays = Vec::new();
         for (&vm, _) in backends.take(MAX_BACKENDS) {
@@ -135,7 +143,10 @@ impl EdgeState {
 }
 
 impl Pass<'_> {
-    /// A load balancer stays on its node while it can, because a move resets its connections.
+    /// Chooses the node for a load balancer. In order of priority, it prefers a node that has a working link,
+    /// is not being drained, is the current node, and has the lowest load.
+    ///
+    /// The current node ranks above load because a move resets the load balancer's connections.
     fn node(&mut self, current: Option<&Name>, is_cut_off: impl Fn(&Name) -> bool) -> Option<Name> {
         let load = |node: &Name| self.load.get(node).copied().unwrap_or(0);
         let candidates = self.candidates.iter();

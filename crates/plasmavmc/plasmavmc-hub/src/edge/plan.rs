@@ -1,4 +1,4 @@
-//! The agent protocol of external addresses: a node's plan, and its report.
+//! Computes each node's plan of external addresses, and converts the status that its agent reports.
 
 use hearth_types::{Name, ProjectId, VmId};
 use plasmavmc_client::agent::{
@@ -31,7 +31,8 @@ fn check(check: &LoadBalancerHealthCheck) -> Option<EdgeCheck> {
 }
 
 impl EdgeState {
-    /// Everything that `node` has to do. The target of a migration gets a VM's addresses before the guest arrives.
+    /// Returns the external addresses and relays that `node` must serve. The target of a migration gets a
+    /// VM's addresses before the guest arrives.
     pub(super) fn plan(&self, node: &Name) -> EdgePlan {
         let mut plan = EdgePlan::default();
         for (project, record) in &self.projects {
@@ -69,7 +70,8 @@ impl EdgeState {
         plan
     }
 
-    /// The node that has the address gets the forwards of all projects, and every other node those to its own VMs.
+    /// Returns the port forwards on a pool that shares a node's own address. The node that owns the address
+    /// gets the forwards of all projects; every other node gets only the forwards to its own VMs.
     fn node_address(&self, node: &Name, name: &Name, pool: &Pool) -> Option<EdgeAddress> {
         let mut entry = EdgeAddress {
             announce_forwards: pool.node.as_ref()? == node,
@@ -107,7 +109,8 @@ impl EdgeState {
         }
     }
 
-    /// How `node` addresses `other`: empty on the same machine, `None` until `other` has reported.
+    /// Returns the address at which `node` reaches `other`: empty if they are the same node, and `None` until
+    /// `other` has reported its status.
     fn peer(&self, node: &Name, other: &Name) -> Option<String> {
         if node == other {
             return Some(String::new());
@@ -133,7 +136,9 @@ impl EdgeState {
         })
     }
 
-    /// Every node with a target gets all forwards. The first such node that is alive and has a link announces the address.
+    /// Returns the entry for a floating IP with port forwards. Every node that hosts a target gets all
+    /// forwards. Among the live nodes with a running target, the first by name announces the address; nodes
+    /// with a working link are preferred.
     fn forwarded(&self, node: &Name, project: ProjectId, ip: &FloatingIp) -> Option<EdgeAddress> {
         let forwards = ip.forwards.iter();
         let forwards: Vec<_> = forwards
@@ -171,7 +176,8 @@ impl EdgeState {
             Some(EdgeBackend {
                 vm_id: vm.to_string(),
                 peer: self.peer(node, &self.vm(project, vm)?.node)?,
-                // 0 until the reconciler has given a new listener its port; the other listeners keep the backend.
+                // The port is 0 until placement has allocated one for a new listener. The other listeners
+                // keep using the backend in the meantime.
                 relay_ports: settings
                     .listener_services()
                     .map(|service| port(service).unwrap_or(0))
@@ -211,7 +217,8 @@ impl EdgeState {
     }
 }
 
-/// The record of an agent's report; `None` if the node has nothing to do.
+/// Converts an agent's status report to its stored record. Returns `None` if the node serves no external
+/// addresses.
 pub fn status_record(status: &EdgeStatus) -> Option<StatusRecord> {
     let address = |status: &EdgeAddressStatus| {
         let backends = status.backends.iter().filter_map(|backend| {

@@ -1,4 +1,4 @@
-//! What plans and placements are computed from.
+//! The cached state from which edge plans and load balancer placements are computed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,7 @@ use plasmavmc_store::edge::{EdgeRecord, PoolsRecord, StatusRecord, Target};
 use plasmavmc_store::port::Port;
 use plasmavmc_store::records::VmRecord;
 
-/// What external addresses need to know of a VM.
+/// The fields of a VM that affect external addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VmSummary {
     pub name: Name,
@@ -17,7 +17,7 @@ pub struct VmSummary {
     pub node: Name,
     pub migrating_to: Option<Name>,
     pub running: bool,
-    /// The NICs that its node routes, by index.
+    /// The NICs whose traffic the VM's node routes, by index.
     pub nics: BTreeMap<u8, RoutedNic>,
 }
 
@@ -28,7 +28,7 @@ pub struct RoutedNic {
 }
 
 impl VmSummary {
-    /// `None` for a VM that is being deleted.
+    /// Returns `None` for a VM that is being deleted.
     pub fn of(vm: &VmRecord) -> Option<Self> {
         let is_routed =
             |port: &Port| vm.placed.network_mode == NetworkMode::Routed && port.bridge().is_none();
@@ -49,14 +49,15 @@ impl VmSummary {
         })
     }
 
-    /// Whether it still has the NIC that `target` names.
+    /// Whether the VM still has the NIC that `target` names. The serial tells a NIC from a later one at the
+    /// same index.
     pub fn has(&self, target: Target) -> bool {
         self.nics
             .get(&target.nic)
             .is_some_and(|nic| nic.serial == target.serial)
     }
 
-    /// Whether it is on a node, or migrating there.
+    /// Whether the VM is on `node` or is migrating to it.
     pub(super) fn concerns(&self, node: &Name) -> bool {
         self.node == *node || self.migrating_to.as_ref() == Some(node)
     }

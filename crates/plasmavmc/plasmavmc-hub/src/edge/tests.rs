@@ -1,4 +1,4 @@
-//! Plans and placements, computed from small states.
+//! Tests of edge plans and load balancer placement on small in-memory states.
 
 use std::collections::BTreeMap;
 
@@ -42,7 +42,7 @@ fn allocation() -> Allocation {
     }
 }
 
-/// The nodes a, b and c, with the VM 1 on a and the VM 2 on b.
+/// Builds a state with nodes a, b and c, where VM 1 runs on a and VM 2 on b.
 fn state(edit: impl FnOnce(&mut EdgeRecord)) -> EdgeState {
     let mut state = EdgeState::default();
     for (number, node) in [(1_u8, "a"), (2, "b"), (3, "c")] {
@@ -186,7 +186,8 @@ fn a_load_balancer_moves_only_when_it_must_and_backends_keep_their_ports() {
     assert_eq!(place(&mut state, &[("a", false), ("b", true)]), "a [61002]");
     assert_eq!(place(&mut state, &[]), "a [61002]");
 
-    // It leaves a node without carrier, even for one that is being drained, and stays put if no node has any.
+    // The load balancer leaves a node without a link, even for a node that is being drained, and stays where
+    // it is if no node has a link.
     assert_eq!(state.plan(&name("c")).standby[0].address, "192.0.2.7");
     for node in ["a", "b"] {
         state

@@ -1,4 +1,4 @@
-//! A record that is unreadable, gone or another project's opens nothing.
+//! Checks that a record that is unreadable, deleted or from another project never allows traffic.
 
 use serde_json::json;
 
@@ -96,7 +96,7 @@ fn a_rule_admits_only_the_present_members_of_a_group_of_its_own_project() {
     cache.lock().deleted(&member.key);
     assert!(shown(&cache, "db").members.is_empty());
 
-    // The deletion happened while the watch was broken.
+    // A deletion that the watch missed takes effect when the cache reloads.
     cache.lock().put(&member);
     let used = BTreeSet::from([format!("{SHOP}/web")]);
     let mut told = Told::new();

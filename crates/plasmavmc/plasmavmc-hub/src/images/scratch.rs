@@ -1,4 +1,4 @@
-//! Files that pass through the image directory on their way between a client and a node.
+//! Temporary files in the image directory, used for uploads and downloads between a client and a node.
 
 use std::io;
 use std::sync::Arc;
@@ -9,7 +9,8 @@ use sha2::{Digest, Sha256};
 use super::{CONVERSION_TIMEOUT, CancelOnDrop, ImageError, ImageFiles, Incoming};
 
 impl ImageFiles {
-    /// Refuses a file that is larger than an image may be, or that has reached the disk's reserve.
+    /// Fails if `bytes` exceeds the maximum image size, or if the disk's free space has fallen to its
+    /// reserve.
     pub fn check_size(&self, bytes: u64) -> Result<(), ImageError> {
         match self.limits.max_bytes {
             max if bytes > max => Err(ImageError::TooLarge { max }),
@@ -17,7 +18,8 @@ impl ImageFiles {
         }
     }
 
-    /// Unpacks and converts an upload into a volume of `volume_bytes`. The result lives as long as the upload.
+    /// Unpacks an upload and maps it onto a volume of `volume_bytes`. The mapped disk is valid only until the
+    /// returned upload is dropped.
     pub async fn map_disk(
         &self,
         upload: Incoming,
@@ -27,7 +29,8 @@ impl ImageFiles {
             .await
     }
 
-    /// Runs `work` on an upload, within the limits of a conversion.
+    /// Runs `work` on an upload in a blocking thread, subject to the concurrency, size and time limits of
+    /// image conversions.
     pub async fn convert<T: Send + 'static>(
         &self,
         upload: Incoming,
@@ -61,7 +64,7 @@ impl ImageFiles {
 }
 
 impl Incoming {
-    /// Takes the size and digest of a file that was written directly. Blocks.
+    /// Computes the size and SHA-256 of a file that was written directly to its path. This call blocks.
     pub fn measure(&mut self) -> io::Result<()> {
         let mut hash = Sha256::new();
         self.size_bytes = io::copy(&mut std::fs::File::open(&self.path)?, &mut hash)?;
@@ -70,7 +73,7 @@ impl Incoming {
     }
 }
 
-/// Runs file operations on a thread of their own.
+/// Runs file operations on a blocking thread.
 pub async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, ImageError> {

@@ -1,4 +1,4 @@
-//! Reading disks as they were at one point in time.
+//! Exports a point-in-time copy of disks.
 
 use bytes::Bytes;
 use hearth_service::error::ApiError;
@@ -10,33 +10,36 @@ use plasmavmc_store::records::{VmRecord, VolumeRecord};
 use super::{CHUNK_BYTES, Connection, Frame, Item, ItemInfo, vm_request, volume_request};
 use crate::Hub;
 
-/// Tracks changes from this export on. All names are 1 to 64 letters, digits and hyphens.
+/// Asks the agent to track changes from this export on. All names consist of 1 to 64 letters, digits and
+/// hyphens.
 #[derive(Clone, Debug)]
 pub struct Checkpoint {
-    /// Checkpoints of different series, such as backup targets, do not disturb each other.
+    /// Checkpoints of different series, such as different backup targets, are independent of each other.
     pub series: String,
-    /// Never used before.
+    /// The name of the new checkpoint. It must never have been used before.
     pub name: String,
-    /// The last export that the caller has stored completely. A disk whose changes since then are unknown is exported in full.
+    /// The checkpoint of the last export that the caller stored completely. A disk whose changes since then
+    /// are unknown is exported in full.
     pub since: Option<String>,
 }
 
 #[derive(Clone, Debug, Default)]
 pub struct ExportOptions {
     pub checkpoint: Option<Checkpoint>,
-    /// Export this item alone.
+    /// If set, only this item is exported.
     pub only: Option<Item>,
-    /// Data volumes that the caller does not need. An older agent exports them nevertheless.
+    /// Data volumes that the caller does not need. An older agent exports them anyway.
     pub excluded: Vec<VolumeId>,
 }
 
-/// A range of an item. It begins at a multiple of [`CHUNK_BYTES`].
+/// A range of an item. It starts at a multiple of [`CHUNK_BYTES`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Extent {
-    /// One chunk, which is short only at the end of the item.
+    /// One chunk of data. Only the last chunk of an item can be shorter than [`CHUNK_BYTES`].
     Data(Bytes),
+    /// This many zero bytes.
     Zero(u64),
-    /// The same as at [`Checkpoint::since`].
+    /// This many bytes that have not changed since [`Checkpoint::since`].
     Unchanged(u64),
 }
 
@@ -53,16 +56,17 @@ impl Extent {
 /// An export in progress.
 pub struct Export {
     pub items: Vec<ItemInfo>,
+    /// Whether the VM was running when the export started.
     pub running: bool,
-    /// The guest agent froze the file systems for the point in time.
+    /// Whether the guest agent had frozen the file systems when the export started.
     pub frozen: bool,
     connection: Connection,
-    /// The item and offset of the next extent.
+    /// The item index and offset of the next extent.
     position: (usize, u64),
 }
 
 impl Hub {
-    /// Begins to export a running or stopped VM.
+    /// Starts an export of a running or stopped VM.
     pub async fn export_vm(&self, vm: &VmRecord, options: ExportOptions) -> Result<Export, ApiError> {
         let request = TransferRequest {
             items: options.only.iter().map(|item| item.to_wire(0)).collect(),
@@ -77,7 +81,7 @@ impl Hub {
         Export::open(self, &vm.placed.node, request).await
     }
 
-    /// Begins to export a detached volume on a node that can open it.
+    /// Starts an export of a detached volume on a node that can open it.
     pub async fn export_volume(&self, volume: &VolumeRecord, node: &Name) -> Result<Export, ApiError> {
         Export::open(self, node, volume_request(volume)).await
     }
@@ -97,13 +101,14 @@ impl Export {
         })
     }
 
-    /// The size of the first item; there always is one.
+    /// Returns the size of the first item. An export always has at least one item.
     pub fn first_size(&self) -> u64 {
         self.items.first().map_or(0, |item| item.size_bytes)
     }
 
-    /// The next extent, with its item's index and its offset. Extents cover each item in turn, without gaps. `None`
-    /// means that the export is complete and valid; do not call again after it.
+    /// Returns the next extent, with its item's index and its offset. Extents cover each item in turn,
+    /// without gaps. `None` means that the export is complete and valid; do not call this method again after
+    /// that.
     pub async fn next(&mut self) -> Result<Option<(usize, u64, Extent)>, ApiError> {
         while self
             .items
@@ -126,7 +131,8 @@ impl Export {
     }
 }
 
-/// The extent and its length, if it is valid at `position`.
+/// Returns the extent and its length if it starts at `position`, lies within the item, and ends at a chunk
+/// boundary or at the end of the item.
 fn checked(wire: TransferExtent, position: (usize, u64), item: &ItemInfo) -> Option<(Extent, u64)> {
     let left = item.size_bytes - position.1;
     let (length, extent) = match wire.content? {

@@ -1,4 +1,4 @@
-//! Replacing the contents of disks: all of them at the commit, or none.
+//! Replaces the contents of disks atomically: the commit replaces either all of them or none.
 
 use bytes::Bytes;
 use hearth_service::error::ApiError;
@@ -10,12 +10,13 @@ use plasmavmc_store::records::{VmRecord, VolumeRecord};
 use super::{Connection, Frame, Item, vm_request, volume_request};
 use crate::Hub;
 
-/// An import in progress. The agent stages what is written; nothing changes before [`Import::commit`].
+/// An import in progress. The agent stages the written data, and nothing changes before [`Import::commit`].
 pub struct Import(Connection);
 
 impl Hub {
-    /// Begins to replace items of a stopped VM by contents of the given sizes. A disk that is configured larger keeps
-    /// its configured size. With [`Item::Root`] among the items, the VM's other state files are removed.
+    /// Starts replacing items of a stopped VM with contents of the given sizes. A disk whose configured size
+    /// is larger keeps that size. If the items include [`Item::Root`], the VM's state files that are not
+    /// imported are removed.
     pub async fn import_vm(&self, vm: &VmRecord, items: &[(Item, u64)]) -> Result<Import, ApiError> {
         let request = TransferRequest {
             items: items.iter().map(|(item, size)| item.to_wire(*size)).collect(),
@@ -24,7 +25,7 @@ impl Hub {
         Import::open(self, &vm.placed.node, request).await
     }
 
-    /// Begins to replace the contents of a detached volume, which is item 0.
+    /// Starts replacing the contents of a detached volume, which is item 0 of the import.
     pub async fn import_volume(&self, volume: &VolumeRecord, node: &Name) -> Result<Import, ApiError> {
         let request = TransferRequest {
             items: vec![Item::Volume(volume.id).to_wire(volume.volume.size_bytes)],
@@ -40,7 +41,8 @@ impl Import {
         Ok(Self(connection))
     }
 
-    /// Writes at most 4 MiB of an item. Its offsets ascend and are multiples of 64 KiB; what is skipped reads as zeros.
+    /// Writes at most 4 MiB to an item. An item's offsets must ascend and be multiples of 64 KiB. Skipped
+    /// ranges read as zeros.
     pub async fn write(&mut self, index: usize, offset: u64, data: Bytes) -> Result<(), ApiError> {
         let extent = TransferExtent {
             item: u32::try_from(index).unwrap_or(u32::MAX),

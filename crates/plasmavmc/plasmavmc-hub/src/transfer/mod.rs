@@ -1,8 +1,9 @@
 //! Reads and writes the disks and state files of VMs and volumes, through the agent of their node.
 //!
-//! Entry points: [`Hub::export_vm`] and [`Hub::import_vm`], and their counterparts for a detached volume. They work on
-//! any server. Callers check permissions. A VM has one transfer at a time; starting, stopping, migrating or deleting it
-//! cancels the transfer, and so does dropping the handle. The protocol is in `proto/hearth/agent/v1/transfer.proto`.
+//! Entry points: [`Hub::export_vm`] and [`Hub::import_vm`], and their counterparts for a detached volume.
+//! They work on any server. Callers must check permissions. A VM has one transfer at a time. Starting,
+//! stopping, migrating or deleting the VM cancels the transfer, and so does dropping the handle. The protocol
+//! is defined in `proto/hearth/agent/v1/transfer.proto`.
 
 pub mod export;
 pub mod import;
@@ -22,27 +23,28 @@ use crate::{Hub, Pipe, volume_task};
 pub use export::{Checkpoint, Export, ExportOptions, Extent};
 pub use import::Import;
 
-/// Exported extents begin at multiples of this, and no extent has more data.
+/// Exported extents start at multiples of this size, and no extent carries more data than this.
 pub const CHUNK_BYTES: u64 = 4 << 20;
-/// How long an agent may neither send nor read. A busy agent sends heartbeats.
+/// A transfer fails if the agent neither sends nor reads for this long. A busy agent sends heartbeats.
 const SILENCE_LIMIT: Duration = Duration::from_secs(180);
 
 /// A disk or state file of a VM.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Item {
-    /// The disk that the VM boots from, also if that is a volume.
+    /// The disk that the VM boots from, even if it is a volume.
     Root,
     Volume(VolumeId),
     /// UEFI variables or TPM state, by file name.
     State(String),
 }
 
-/// An item of an export.
+/// Describes one item of an export.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ItemInfo {
     pub item: Item,
     pub size_bytes: u64,
-    /// It may have [`Extent::Unchanged`] extents, and has the size that it had at the earlier checkpoint.
+    /// Whether the item may contain [`Extent::Unchanged`] extents. If so, its size is the same as at the
+    /// earlier checkpoint.
     pub incremental: bool,
 }
 
@@ -77,7 +79,8 @@ impl ItemInfo {
 }
 
 fn vm_request(vm: &VmRecord) -> Result<TransferRequest, ApiError> {
-    // The disks of an unfinished clone or rollback are not the VM's yet. It ends by itself, so callers may retry.
+    // During an unfinished clone or rollback, the disks do not hold the VM's data yet. These operations
+    // finish on their own, so the error is one that callers may retry.
     if let Some(busy) = vm
         .activities()
         .iter()
@@ -123,7 +126,8 @@ impl Connection {
     async fn send(&mut self, frame: Frame) -> Result<(), ApiError> {
         let to_agent = self.pipe.to_agent.clone();
         let sent = to_agent.send(TransferFrame { kind: Some(frame) });
-        // An agent speaks out of turn only to fail, and its reason is better than "the stream was closed".
+        // An agent sends a frame out of turn only to report a failure. Receive it, because it explains more
+        // than "the stream was closed".
         tokio::select! {
             biased;
             Ok(()) = sent => Ok(()),
@@ -143,6 +147,7 @@ impl Connection {
                 Err(_) => return Err(self.interrupted("the agent stopped responding")),
             };
             match frame.kind {
+                // An empty frame is a heartbeat.
                 None => {}
                 Some(Frame::Failed(failure)) if failure.temporary => {
                     return Err(self.interrupted(&failure.message));

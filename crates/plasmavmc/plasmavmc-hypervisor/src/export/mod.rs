@@ -1,4 +1,5 @@
-//! Reads a disk in chunks, over NBD from a running QEMU or from `qemu-nbd`, skipping what is zero or unchanged.
+//! Reads a disk in chunks over NBD, from a running QEMU or from `qemu-nbd`. Chunks that are zero or unchanged
+//! are skipped.
 
 mod nbd;
 mod offline;
@@ -16,21 +17,21 @@ use crate::folders::timed_out;
 use crate::{DiskId, HypervisorError};
 use nbd::Descriptor;
 
-/// The unit of reading, unless changes are tracked more finely.
+/// The default chunk size. An incremental export uses the granularity of its change tracking instead.
 pub const CHUNK_BYTES: u32 = 4 << 20;
 const CHUNK: u64 = CHUNK_BYTES as u64;
 /// How much of the disk one block status request covers.
 const WINDOW_BYTES: u32 = 1 << 30;
-/// Timeout of one step, for storage that hangs.
+/// The timeout for opening the disk or reading one extent, in case the storage hangs.
 const IO_LIMIT: Duration = Duration::from_secs(300);
-/// The flags of `base:allocation` and `qemu:dirty-bitmap`.
+/// Block status flags of the `base:allocation` and `qemu:dirty-bitmap` contexts, respectively.
 const STATE_ZERO: u32 = 2;
 const STATE_DIRTY: u32 = 1;
 
 /// Change tracking for an export of a running guest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Checkpoint {
-    /// Checkpoints of different series do not disturb each other.
+    /// Checkpoints of different series are independent of each other.
     pub series: String,
     /// Changes after this export are tracked under this name.
     pub name: String,
@@ -40,31 +41,32 @@ pub struct Checkpoint {
     pub granularity_bytes: u32,
 }
 
-/// Exports of a running guest's disks, one at a time. A disk is named by its volume, or `None` for a root disk that is no volume.
+/// Exports a running guest's disks, one export at a time. A disk is identified by its volume ID, or by `None`
+/// for a root disk that is not a volume.
 pub trait LiveExport: Send {
-    /// Does the slow part of [`Self::start`], so that a guest need not be frozen for it.
+    /// Does the slow part of [`Self::start`] in advance, so that the guest need not be frozen during it.
     fn prepare<'a>(&'a mut self, disks: &'a [Option<DiskId>]) -> BoxFuture<'a, Result<(), HypervisorError>>;
 
-    /// Opens the prepared disks as they all are at this moment.
+    /// Opens a consistent point-in-time view of the prepared disks.
     fn start<'a>(
         &'a mut self,
         disks: &'a [Option<DiskId>],
         checkpoint: Option<&'a Checkpoint>,
     ) -> BoxFuture<'a, Result<Vec<DiskReader>, HypervisorError>>;
 
-    /// Removes whatever there is of an export, also one of an earlier owner. With `complete` its checkpoint stays, and
-    /// an error means that what was read is not valid.
+    /// Cleans up the current export, including one left by an earlier owner. With `complete`, the export's
+    /// checkpoint is kept, and an error means that the data that was read is not valid.
     fn finish(&mut self, complete: bool) -> BoxFuture<'_, Result<(), HypervisorError>>;
 }
 
-/// A range of a disk that begins at a chunk boundary.
+/// A range of a disk that starts at a chunk boundary.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Extent {
-    /// One chunk.
+    /// One chunk of data.
     Data(Vec<u8>),
-    /// So many zeros.
+    /// This many zero bytes.
     Zero(u64),
-    /// So many bytes that have not changed since the checkpoint.
+    /// This many bytes that have not changed since the checkpoint.
     Unchanged(u64),
 }
 
@@ -75,16 +77,16 @@ enum ChunkState {
     Unchanged,
 }
 
-/// A disk as it was at one point in time.
+/// Reads a point-in-time view of a disk.
 #[derive(Debug)]
 pub struct DiskReader {
     nbd: nbd::Client,
     incremental: bool,
     chunk_bytes: u32,
     offset: u64,
-    /// The chunks from `offset` on.
+    /// The states of the chunks from `offset` to the end of the current status window.
     ahead: VecDeque<ChunkState>,
-    /// The `qemu-nbd` of a disk that no guest has open.
+    /// The `qemu-nbd` process, if no guest has the disk open. It is killed when the reader is dropped.
     _server: Option<offline::Server>,
 }
 
@@ -96,7 +98,7 @@ fn failed(source: io::Error) -> HypervisorError {
 }
 
 impl DiskReader {
-    /// Opens an NBD export. With a `bitmap` and its granularity, chunks that are clean in it are not read.
+    /// Opens an NBD export. If a dirty `bitmap` and its granularity are given, clean chunks are not read.
     pub(crate) async fn connect(
         stream: UnixStream,
         export: &str,
@@ -117,22 +119,21 @@ impl DiskReader {
         })
     }
 
-    /// The size of the disk.
     #[must_use]
     pub const fn size_bytes(&self) -> u64 {
         self.nbd.size_bytes
     }
 
-    /// Whether it may return [`Extent::Unchanged`].
+    /// Whether the reader may return [`Extent::Unchanged`].
     #[must_use]
     pub const fn is_incremental(&self) -> bool {
         self.incremental
     }
 
-    /// The next extent and its offset; `None` at the end of the disk.
+    /// Returns the next extent and its offset, or `None` at the end of the disk.
     ///
     /// # Errors
-    /// If the disk cannot be read, or its QEMU has exited.
+    /// Fails if the disk cannot be read or its QEMU has exited.
     pub async fn next(&mut self) -> Result<Option<(u64, Extent)>, HypervisorError> {
         let read = timeout(IO_LIMIT, self.read_extent()).await;
         read.map_err(|_| timed_out("reading the disk", IO_LIMIT))?
@@ -146,8 +147,9 @@ impl DiskReader {
         let at_most = |limit: u32| u32::try_from(left).unwrap_or(limit).min(limit);
         if self.ahead.is_empty() && left > 0 {
             let first = self.nbd.status(offset, at_most(WINDOW_BYTES)).await?;
-            // A range that the guest zeroes during a request can be misreported once: QEMU may look at the
-            // copy-before-write file before the old data is saved there, and at the disk after the write.
+            // Query twice, because a range that the guest zeroes during a request can be misreported once:
+            // QEMU may check the copy-before-write file before the old data is saved there, and the disk
+            // after the write.
             let second = self.nbd.status(offset, at_most(WINDOW_BYTES)).await?;
             self.ahead = classify(&first, &second, at_most(WINDOW_BYTES).into(), chunk);
         }
@@ -177,7 +179,7 @@ fn is_zero(data: &[u8]) -> bool {
     data.chunks(4096).all(|page| [0; 4096].starts_with(page))
 }
 
-/// For each chunk of a window, whether descriptors whose flags pass `test` cover all of it.
+/// Returns, for each chunk of a window, whether it is fully covered by descriptors whose flags pass `test`.
 fn covered(
     descriptors: Option<&Vec<Descriptor>>,
     window: u64,
@@ -205,7 +207,8 @@ fn covered(
     (0..window.div_ceil(chunk)).map(is_covered).collect()
 }
 
-/// The chunks of a window from two block status replies. What they do not describe is read.
+/// Classifies the chunks of a window from two block status replies. A chunk is zero only if both replies say
+/// so. Chunks that the replies do not describe are treated as data.
 fn classify(
     first: &[Vec<Descriptor>],
     second: &[Vec<Descriptor>],
@@ -216,7 +219,8 @@ fn classify(
         |reply: &[Vec<Descriptor>]| covered(reply.first(), window, chunk, |flags| flags & STATE_ZERO != 0);
     let clean = covered(first.get(1), window, chunk, |flags| flags & STATE_DIRTY == 0);
     let state = |((first, second), clean)| match (first && second, clean) {
-        // Whoever tracks changes finely stores only those, and would have to store each zero chunk.
+        // A caller that tracks changes at a fine granularity stores only the changes. If clean zero chunks
+        // were reported as zero, it would have to store each of them.
         (true, true) if chunk < CHUNK => ChunkState::Unchanged,
         (true, _) => ChunkState::Zero,
         (false, true) => ChunkState::Unchanged,

@@ -27,7 +27,7 @@ const REPLY_NONE: u16 = 0;
 const REPLY_DATA: u16 = 1;
 const REPLY_HOLE: u16 = 2;
 const REPLY_BLOCK_STATUS: u16 = 5;
-/// The largest payload that is accepted: a million status descriptors.
+/// The largest accepted payload, enough for a million status descriptors.
 const MAX_PAYLOAD: u32 = 9 << 20;
 
 /// The length of a range and its flags in one metadata context.
@@ -60,7 +60,7 @@ fn with_length(bytes: &[u8]) -> Vec<u8> {
 }
 
 impl Client {
-    /// Opens an export with metadata contexts, all of which the server must have.
+    /// Opens an export with the given metadata contexts. Fails unless the server supports all of them.
     pub(super) async fn open(stream: UnixStream, export: &str, contexts: &[String]) -> io::Result<Self> {
         let mut client = Self {
             stream: BufReader::new(stream),
@@ -100,7 +100,7 @@ impl Client {
         Ok(client)
     }
 
-    /// Sends an option and returns the payloads of its replies of the type `wanted`.
+    /// Sends an option and returns the payloads of all replies of the expected type.
     async fn option(&mut self, option: u32, data: &[u8], wanted: u32) -> io::Result<Vec<Vec<u8>>> {
         let request = [
             &OPTION_MAGIC.to_be_bytes()[..],
@@ -149,7 +149,8 @@ impl Client {
         self.stream.write_all(&request.concat()).await
     }
 
-    /// The header of the next chunk of a reply: its type, and whether it is the last. Its payload follows.
+    /// Reads the header of the next reply chunk, and returns its type and whether it is the last. The caller
+    /// reads the payload.
     async fn reply(&mut self) -> io::Result<(u16, bool)> {
         if self.stream.read_u32().await? != STRUCTURED_REPLY_MAGIC {
             return Err(violation("not a structured reply"));
@@ -157,6 +158,7 @@ impl Client {
         let flags = self.stream.read_u16().await?;
         let kind = self.stream.read_u16().await?;
         self.stream.read_u64().await?;
+        // Bit 15 marks the error types, whose payload starts with an errno.
         if kind & 1 << 15 != 0 {
             let code = i32::from_be_bytes(take(&mut self.payload().await?.as_slice())?);
             return Err(io::Error::from_raw_os_error(code));
@@ -171,6 +173,8 @@ impl Client {
         let misfit = || violation("a reply does not fit the read");
         loop {
             let (kind, done) = self.reply().await?;
+            // A data chunk is an 8-byte offset followed by the data. A hole is an 8-byte offset and a 4-byte
+            // length; the buffer is already zeroed.
             covered += match (kind, self.stream.read_u32().await? as usize) {
                 (REPLY_NONE, 0) => 0,
                 (REPLY_DATA, length @ 8..) => {
@@ -193,7 +197,8 @@ impl Client {
         }
     }
 
-    /// The descriptors from `offset` on, for each context. They may cover less than `length`.
+    /// Returns the block status descriptors from `offset` on, for each context. They may cover less than
+    /// `length`.
     pub(super) async fn status(&mut self, offset: u64, length: u32) -> io::Result<Vec<Vec<Descriptor>>> {
         self.request(CMD_BLOCK_STATUS, offset, length).await?;
         let mut all = vec![Vec::new(); self.contexts.len()];

@@ -1,4 +1,5 @@
-//! Serves a disk that no guest has open through `qemu-nbd`, which cannot outlive its reader or this process.
+//! Exports a disk that no guest has open, through a `qemu-nbd` process that cannot outlive its reader or this
+//! process.
 
 use std::io::{self, Read};
 use std::os::fd::OwnedFd;
@@ -12,14 +13,15 @@ use super::DiskReader;
 use crate::HypervisorError;
 use crate::folders::remove_file;
 
-/// Hands the listener on stdin to `qemu-nbd` by socket activation, whose process id only a shell can know in advance.
+/// Passes the listener on stdin to `qemu-nbd` by socket activation. `LISTEN_PID` must be the pid of
+/// `qemu-nbd`, which a shell knows before it calls `exec`.
 const ACTIVATE: &str = r#"LISTEN_PID=$$ LISTEN_FDS=1 exec qemu-nbd "$@" 3<&0 </dev/null"#;
 
 #[derive(Debug)]
 pub(super) struct Server(Child);
 
 impl Server {
-    /// Ends the process and returns what it has complained of.
+    /// Kills the process and returns its error output.
     fn end(&mut self) -> String {
         // It may have exited already.
         let _ = self.0.kill();
@@ -33,18 +35,18 @@ impl Server {
 }
 
 impl Drop for Server {
-    /// Waits, so that the image's lock is free for a guest that starts next.
+    /// Waits for the process to exit, so that the image's lock is free for a guest that starts next.
     fn drop(&mut self) {
         self.end();
     }
 }
 
 impl DiskReader {
-    /// Opens a disk that no guest has open, and keeps writers away from it. `blockdev` is its block graph for QEMU;
-    /// `directory` is private to this user.
+    /// Opens a disk that no guest has open, and locks out writers. `blockdev` is the disk's QEMU block graph.
+    /// `directory` must be private to this user.
     ///
     /// # Errors
-    /// If `qemu-nbd` is missing or cannot open the disk.
+    /// Fails if `qemu-nbd` is missing or cannot open the disk.
     pub async fn open(mut blockdev: Value, directory: &Path) -> Result<Self, HypervisorError> {
         blockdev["read-only"] = true.into();
         let (listener, stream) = connected_listener(directory)?;
@@ -72,7 +74,8 @@ impl DiskReader {
     }
 }
 
-/// A listener that has one connection waiting and no name, so that nobody else can connect.
+/// Returns a listener and a connection that is pending on it. The socket file is removed, so no other process
+/// can connect.
 fn connected_listener(directory: &Path) -> Result<(OwnedFd, tokio::net::UnixStream), HypervisorError> {
     static NEXT: AtomicU64 = AtomicU64::new(0);
     let name = format!("nbd-{}.sock", NEXT.fetch_add(1, Ordering::Relaxed));

@@ -1,4 +1,4 @@
-//! Imports into an RBD image, which cannot be replaced by a rename without losing its snapshots.
+//! Imports data into an RBD image in place. Replacing the image by a rename would lose its snapshots.
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -11,10 +11,11 @@ use crate::rbd::RbdImage;
 const COPY_LIMIT: Duration = Duration::from_secs(24 * 3600);
 
 impl RbdImage {
-    /// Overwrites the image with a qcow2 file of its size. Not atomic: repeat it after a failure.
+    /// Overwrites the image with a qcow2 file of the same size. This is not atomic: repeat it after a
+    /// failure.
     ///
     /// # Errors
-    /// If the image is in use or cannot be written.
+    /// Fails if the image is in use or cannot be written.
     pub async fn overwrite(&self, file: &Path) -> Result<(), HypervisorError> {
         let target = self.uri(None)?;
         let options = [

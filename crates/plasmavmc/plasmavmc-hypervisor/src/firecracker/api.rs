@@ -1,4 +1,5 @@
-//! A thin client of Firecracker's API: HTTP/1.1 with JSON over a Unix socket, one connection a request.
+//! A thin client for Firecracker's API: HTTP/1.1 with JSON over a Unix socket, with one connection per
+//! request.
 
 use std::path::Path;
 use std::time::Duration;
@@ -15,21 +16,21 @@ use crate::folders::timed_out;
 use crate::serial::connect;
 
 const PROGRAM: &str = "firecracker";
-/// Longest time for an answer. `InstanceStart` loads the kernel and is the slowest.
+/// The timeout for a response. `InstanceStart` loads the kernel and is the slowest request.
 const LIMIT: Duration = Duration::from_secs(20);
-/// Longest answer accepted; those of the requests used here are a few hundred bytes.
+/// The largest accepted response. Responses to the requests used here are a few hundred bytes.
 const MAX_ANSWER: usize = 1 << 20;
-/// Its socket, in the machine's folder.
+/// The name of the API socket in the machine's directory.
 pub(super) const SOCKET: &str = "api.sock";
 
-/// One request.
+/// A request to Firecracker's API.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Request {
     /// `GET`, `PUT` or `PATCH`.
     pub method: &'static str,
     /// Path, with its leading slash.
     pub path: &'static str,
-    /// JSON body; none with `GET`.
+    /// The JSON body; `None` for `GET`.
     pub body: Option<Value>,
 }
 
@@ -71,14 +72,16 @@ fn broken(error: impl std::fmt::Display) -> HypervisorError {
     HypervisorError::Monitor(format!("firecracker's API: {error}"))
 }
 
-/// Sends a request to the machine of a folder. The answer's JSON, `Null` when it has no body.
+/// Sends a request to the machine in the given directory. Returns the response's JSON, or `Null` if it has no
+/// body.
 pub(super) async fn call(folder: &Path, request: &Request) -> Result<Value, HypervisorError> {
     timeout(LIMIT, exchange(folder, request))
         .await
         .map_err(|_| timed_out("a response from Firecracker's API", LIMIT))?
 }
 
-/// Like [`call`], for a process that is starting: its socket exists a moment before it listens.
+/// Like [`call`], but retries a refused connection: a starting process creates its socket a moment before it
+/// listens.
 pub(super) async fn call_at_start(folder: &Path, request: &Request) -> Result<Value, HypervisorError> {
     let started = std::time::Instant::now();
     loop {
@@ -121,7 +124,7 @@ async fn exchange(folder: &Path, request: &Request) -> Result<Value, HypervisorE
     };
     let (status, body) = match select(std::pin::pin!(answered), std::pin::pin!(connection)).await {
         Either::Left((answered, _)) => answered?,
-        // It may have answered and hung up at once.
+        // Firecracker may have responded and closed the connection right away.
         Either::Right((_, answered)) => answered.await?,
     };
     read_answer(request, status, &body)

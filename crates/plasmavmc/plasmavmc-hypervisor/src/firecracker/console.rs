@@ -1,8 +1,8 @@
-//! The serial console: Firecracker's own standard input and output.
+//! The serial console, which is Firecracker's standard input and output.
 //!
-//! Output goes to a file, opened for appending, so that nobody has to be there to take it. Input comes
-//! from a named pipe that Firecracker itself holds open for writing too: it never ends. So both survive
-//! the owner, and the next one opens them again.
+//! Output is appended to a file, so it needs no reader. Input comes from a named pipe that Firecracker also
+//! holds open for writing, so it never reaches end of file. Both therefore outlive the owner, and the next
+//! owner reopens them.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom};
@@ -20,13 +20,14 @@ use tokio::time::{Sleep, sleep};
 use crate::HypervisorError;
 use crate::serial::CONSOLE_LOG;
 
-/// The pipe, in the machine's folder.
+/// The name of the input pipe in the machine's directory.
 pub(super) const INPUT: &str = "console.in";
-/// Pauses between looks at the file: short while there is output, longer in silence.
+/// The log is polled at the minimum interval while there is output, and backs off to the maximum while there
+/// is none.
 const BUSY: Duration = Duration::from_millis(10);
 const QUIET: Duration = Duration::from_millis(250);
 
-/// Makes what Firecracker gets as its standard input and output.
+/// Creates the files that Firecracker gets as its standard input and output.
 pub(super) fn make(folder: &Path) -> Result<(File, File), HypervisorError> {
     let input = folder.join(INPUT);
     let output = folder.join(CONSOLE_LOG);
@@ -34,7 +35,8 @@ pub(super) fn make(folder: &Path) -> Result<(File, File), HypervisorError> {
         Ok(()) | Err(Errno::EEXIST) => {}
         Err(error) => return Err(HypervisorError::io("make", input)(error.into())),
     }
-    // Both ways: opening does not wait for a writer, and reading never sees an end.
+    // Open the pipe for both reading and writing, so that opening does not wait for a writer and reads never
+    // see end of file.
     let stdin = OpenOptions::new().read(true).write(true).open(&input);
     let stdin = stdin.map_err(HypervisorError::io("open", input))?;
     let stdout = OpenOptions::new().create(true).append(true).open(&output);
@@ -42,7 +44,8 @@ pub(super) fn make(folder: &Path) -> Result<(File, File), HypervisorError> {
     Ok((stdin, stdout))
 }
 
-/// Follows the output from now on, and writes to the input.
+/// A console connection. Reads return the output written since it was opened, and writes go to the input
+/// pipe.
 #[derive(Debug)]
 pub(super) struct Follow {
     file: File,
@@ -65,10 +68,11 @@ impl Follow {
         })
     }
 
-    /// Reads what is there. Few bytes of a file that was written a moment ago: this does not wait for a disk.
+    /// Reads the available output. The read is synchronous, but it covers a few bytes that were just written,
+    /// so it does not wait for the disk.
     fn read_now(&mut self, buffer: &mut ReadBuf<'_>) -> io::Result<usize> {
         if self.file.metadata()?.len() < self.at {
-            // The log was cut short.
+            // The log was truncated.
             self.at = self.file.seek(SeekFrom::Start(0))?;
         }
         let count = self.file.read(buffer.initialize_unfilled())?;

@@ -1,4 +1,4 @@
-//! Root disks for Firecracker: raw files, made whole from an image.
+//! Root disks for Firecracker: raw files that are full copies of an image.
 
 use std::fs::{self, OpenOptions};
 use std::path::Path;
@@ -9,11 +9,11 @@ use hearth_disk::durable;
 use crate::kvm::disk::{MAX_VIRTUAL_BYTES, initial_size, qemu_img};
 use crate::{DiskSpec, HypervisorError};
 
-/// Longest time for copying an image.
+/// The timeout for copying an image.
 const COPY_LIMIT: Duration = Duration::from_secs(600);
 
-/// Makes `target` as a copy of the image unless it exists, in which case it grows to the size of `disk`.
-/// Whole or not at all; zeros take no space.
+/// Atomically creates `target` as a sparse copy of the image. If `target` already exists, it is grown to the
+/// size of `disk` instead.
 pub(super) async fn ensure(disk: &DiskSpec, target: &Path) -> Result<(), HypervisorError> {
     if target.exists() {
         return grow(target, disk.size_bytes).map_err(HypervisorError::io("resize", target));
@@ -44,7 +44,7 @@ pub(super) async fn ensure(disk: &DiskSpec, target: &Path) -> Result<(), Hypervi
         Err(error) => Err(error),
     };
     if made.is_err() {
-        // Nothing half-made may stay behind, least of all on a full disk.
+        // Do not leave a partial file behind, especially if the disk is full.
         let _ = fs::remove_file(&part);
     }
     made

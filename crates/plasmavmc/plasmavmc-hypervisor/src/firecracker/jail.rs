@@ -1,7 +1,9 @@
-//! Firecracker's jailer (its `docs/jailer.md`): a root folder that holds only the machine's own files, and a user of its own.
+//! Support for Firecracker's jailer (see Firecracker's `docs/jailer.md`). It runs each machine as its own
+//! user, in a chroot that holds only that machine's files.
 //!
-//! The jail is made anew for every process. Once a guest runs, nothing in it is opened by name any more: disk and log are hard links,
-//! and the socket is moved out first. So a process that was taken over cannot lead its owner elsewhere by a symbolic link.
+//! The jail is recreated for every process. Once a guest runs, the owner no longer opens anything in the jail
+//! by name: the disk and log are hard links, and the socket is moved out first. A compromised process
+//! therefore cannot redirect its owner with a symbolic link.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -16,7 +18,7 @@ use super::plan::{DISK, LOG};
 use crate::folders::{own_user, remove_folder};
 use crate::{Boot, HypervisorError, MachineSpec};
 
-/// In the machine's folder; the jailer makes `PROGRAM/ID/root` below it.
+/// The chroot base in the machine's directory. The jailer creates `PROGRAM/ID/root` below it.
 const BASE: &str = "jail";
 
 /// The jail of one machine.
@@ -28,7 +30,8 @@ pub(super) struct Jail<'a> {
 }
 
 impl<'a> Jail<'a> {
-    /// `program` is Firecracker, without symbolic links: the jailer resolves them before it takes the name.
+    /// `program` is the path of Firecracker with symbolic links resolved, because the jailer resolves them
+    /// before it uses the file name.
     pub(super) fn of(program: &'a Path, folder: &'a Path) -> Self {
         let mut root = folder.join(BASE);
         root.extend(program.file_name().into_iter().chain(folder.file_name()));
@@ -40,7 +43,7 @@ impl<'a> Jail<'a> {
         }
     }
 
-    /// Makes it, and changes the paths in `spec` and `boot` to those inside.
+    /// Recreates the jail, and rewrites the paths in `spec` and `boot` to their locations inside it.
     pub(super) fn furnish(&self, spec: &mut MachineSpec, boot: &mut Boot) -> Result<(), HypervisorError> {
         remove_folder(&self.folder.join(BASE))?;
         self.fill(spec, boot)
@@ -55,7 +58,7 @@ impl<'a> Jail<'a> {
             fs::hard_link(self.folder.join(name), self.root.join(name))?;
             chown(self.root.join(name), user, user)?;
         }
-        // Copies: other machines start from the same files.
+        // These files are copied rather than linked, because other machines boot from them too.
         let shared = [
             ("kernel", Some(&mut boot.kernel)),
             ("initrd", boot.initrd.as_mut()),
@@ -70,7 +73,7 @@ impl<'a> Jail<'a> {
         Ok(())
     }
 
-    /// What the jailer is told beside the id; Firecracker's own arguments follow.
+    /// Returns the jailer's arguments other than `--id`. Firecracker's own arguments must follow.
     pub(super) fn arguments(&self) -> Vec<OsString> {
         let user = own_user(self.folder).to_string();
         let mut all: Vec<OsString> = ["--uid", &user, "--gid", &user].map(Into::into).into();
@@ -83,12 +86,12 @@ impl<'a> Jail<'a> {
         all
     }
 
-    /// Where Firecracker makes its socket.
+    /// Returns the path at which Firecracker creates its socket.
     pub(super) fn socket(&self) -> PathBuf {
         self.root.join(SOCKET)
     }
 
-    /// Moves the socket into the machine's folder, unless that has been done.
+    /// Moves the socket out of the jail into the machine's directory, unless it is already there.
     pub(super) fn take_socket(&self) -> Result<(), HypervisorError> {
         let outside = self.folder.join(SOCKET);
         if outside.exists() {

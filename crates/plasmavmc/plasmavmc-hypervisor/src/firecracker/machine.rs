@@ -20,27 +20,28 @@ use crate::process::ProcessIdentity;
 use crate::serial::{self, ConsoleStream, tail};
 use crate::{HypervisorError, Machine, MachineInfo, RunState};
 
-/// Pause between looks at a process.
+/// How often to check whether the process is still alive.
 const LOOK: Duration = Duration::from_millis(200);
-/// How long a process whose API is closed may take to be gone.
+/// How long to wait for the process to exit after an API request has failed.
 const DYING_LIMIT: Duration = Duration::from_secs(2);
-/// What Firecracker's log says at last when the guest ended by itself.
+/// The message that Firecracker logs last when the guest has shut down by itself.
 const GOOD_END: &str = "Firecracker exiting successfully";
-/// Its word for a machine that is being configured.
+/// The state that Firecracker reports for a machine that is still being configured.
 pub(super) const NOT_STARTED: &str = "Not started";
-/// Its last words stand within so many bytes.
+/// How much of the log's tail is searched for the exit message.
 const LAST_WORDS: usize = 4096;
-/// Its log is emptied when it takes more than this on the disk. (It is not opened for appending: it
-/// keeps its apparent length, with a hole.)
+/// Firecracker's log is truncated once it occupies more than this on disk. Allocated blocks are measured
+/// because the log is not opened for appending: after truncation it regains its apparent length, with a hole.
 const MAX_LOG: u64 = 1 << 20;
 
-/// Firecracker ends with its guest; only its log says whether that was in order.
+/// Whether the guest shut down cleanly. Firecracker exits together with its guest, so only its log can tell.
 fn ended_in_order(folder: &Path) -> bool {
     let words = tail(&folder.join(LOG), LAST_WORDS).unwrap_or_default();
     String::from_utf8_lossy(&words).contains(GOOD_END)
 }
 
-/// The end of a machine that nobody saw end.
+/// Corrects the exit reason of a machine whose exit was not recorded: an apparent crash was a power-off if
+/// the log shows a clean exit.
 pub(super) fn refine(folder: &Path, intent: &Intent, ended: Ended) -> Ended {
     match ended {
         Ended::Crashed if intent.ended.is_none() && ended_in_order(folder) => Ended::PoweredOff,
@@ -48,7 +49,7 @@ pub(super) fn refine(folder: &Path, intent: &Intent, ended: Ended) -> Ended {
     }
 }
 
-/// A machine of Firecracker. There is no connection to keep: every request is one of its own.
+/// A handle to a Firecracker process. It holds no connection, because each API request opens its own.
 #[derive(Debug)]
 pub(super) struct FirecrackerMachine {
     settings: Arc<Settings>,
@@ -56,12 +57,12 @@ pub(super) struct FirecrackerMachine {
     intent: Intent,
     process: ProcessIdentity,
     info: MachineInfo,
-    /// Filled when this owner has seen the end.
+    /// Set once this handle has ended the machine.
     ended: Option<Ended>,
 }
 
 impl FirecrackerMachine {
-    /// The machine that the record describes; its process is alive.
+    /// Creates a handle for the live process that the intent record names.
     pub(super) fn of(
         settings: Arc<Settings>,
         folder: PathBuf,
@@ -132,8 +133,8 @@ impl FirecrackerMachine {
         call(&self.folder, &request).await.map(drop)
     }
 
-    /// Firecracker has no reset: the machine gets a new process over the same disk. An owner that dies
-    /// in between leaves a machine that ended; the next one starts it again.
+    /// Firecracker has no reset, so this replaces the process and keeps the disk. If the owner dies in
+    /// between, the next owner finds an exited machine and starts it again.
     async fn reset_machine(&mut self) -> Result<(), HypervisorError> {
         self.expect_guest("be reset").await?;
         kill(&self.process, &self.folder).await?;
@@ -153,7 +154,8 @@ impl FirecrackerMachine {
             Ok(RunState::PoweredOff) => Ended::PoweredOff,
             Ok(RunState::Running | RunState::Paused(_)) | Err(_) => Ended::Forced,
         };
-        // Nothing is buffered in the process: with cache_type Writeback the disk is the host's page cache.
+        // Killing the process loses no writes: with `cache_type` Writeback they are in the host's page cache,
+        // not in the process.
         kill(&self.process, &self.folder).await?;
         self.intent.run = None;
         self.intent.ended = Some(ended.clone());
@@ -174,7 +176,8 @@ impl Machine for FirecrackerMachine {
 
     fn changed(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(async {
-            // Firecracker sends no events. What happens without a request is the end of the process.
+            // Firecracker sends no events. The only change that happens without a request is the exit of the
+            // process.
             while self.process.is_alive() {
                 tokio::time::sleep(LOOK).await;
             }

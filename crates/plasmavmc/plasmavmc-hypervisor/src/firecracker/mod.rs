@@ -1,12 +1,15 @@
-//! Firecracker over its API socket.
+//! The Firecracker backend, controlled through Firecracker's API socket.
 //!
-//! Each machine has one folder: the record, the disk (a raw file: Firecracker knows no other format),
-//! the socket, the console's log and input, Firecracker's own log. The process is detached like QEMU's.
+//! Each machine has one directory. It holds the intent record, the disk (a raw file, the only format that
+//! Firecracker supports), the API socket, the console's log and input pipe, and Firecracker's own log. As
+//! with QEMU, the process is detached from its owner.
 //!
-//! What it cannot do is said by its capabilities and refused with the reason: no user-mode network, no
-//! hot-plug, no graphical console, no migration. A guest's reboot ends the machine. The disk is a
-//! whole copy of the image (sparse), not an overlay. Metadata reaches guests through the agent's own
-//! service and the seed drive, as under QEMU; Firecracker's is left off, because it would answer in its place.
+//! The backend has no user-mode network, hot-plug, graphical console or migration. Its capabilities say so,
+//! and such requests fail with an explanation. A reboot from inside the guest ends the machine. The disk is a
+//! full, sparse copy of the image rather than an overlay.
+//!
+//! As under QEMU, guests get metadata from the agent's metadata service and the seed drive. Firecracker's own
+//! metadata service stays disabled, because it would intercept those requests.
 
 mod api;
 mod console;
@@ -35,25 +38,26 @@ use jail::Jail;
 use machine::FirecrackerMachine;
 
 const NAME: &str = "firecracker";
-/// Its messages from before its log is open.
+/// The file that receives Firecracker's stderr, which has the messages from before its log is open.
 const ERRORS: &str = "firecracker.err";
 const DEFAULT_ARGS: &str = "console=ttyS0 reboot=k panic=1 root=/dev/vda rw";
 
-/// What the operator says about Firecracker on a node.
+/// The operator's settings for Firecracker on a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Settings {
-    /// The program.
+    /// The path of the Firecracker binary.
     pub program: PathBuf,
-    /// Its jailer, which needs root. Absent: the file `jailer` beside the program, where there is one and the agent is root.
+    /// The path of the jailer, which requires root. Defaults to the file `jailer` next to `program`, if that
+    /// exists and the agent runs as root.
     #[serde(default)]
     pub jailer: Option<PathBuf>,
-    /// The guests' kernel.
+    /// The kernel that guests boot.
     pub kernel: PathBuf,
-    /// Its initial file system, if it needs one.
+    /// The initial RAM disk, if the kernel needs one.
     #[serde(default)]
     pub initrd: Option<PathBuf>,
-    /// Its command line.
+    /// The kernel command line.
     #[serde(default = "default_args")]
     pub boot_args: String,
 }
@@ -71,7 +75,7 @@ impl Settings {
         }
     }
 
-    /// Checked, and with the jailer that is at hand.
+    /// Validates the settings, looks for the default jailer, and canonicalizes `program`.
     fn resolved(mut self) -> Result<Self, HypervisorError> {
         check_file(&self.program, NAME)?;
         self.boot().check(NAME)?;
@@ -108,10 +112,11 @@ pub struct FirecrackerBackend {
 }
 
 impl FirecrackerBackend {
-    /// Uses `root` for the machines' folders; makes it, for its owner only, if it is missing.
+    /// Creates a backend that keeps its machine directories under `root`. If `root` is missing, it is created
+    /// with owner-only permissions.
     ///
     /// # Errors
-    /// When a file of `settings` cannot be opened, or the folder cannot be made or resolved.
+    /// Fails if a file named in `settings` cannot be opened, or if `root` cannot be created or resolved.
     pub fn new(root: &Path, settings: Settings) -> Result<Self, HypervisorError> {
         Ok(Self {
             settings: Arc::new(settings.resolved()?),
@@ -123,7 +128,7 @@ impl FirecrackerBackend {
         })
     }
 
-    /// Folder of a machine.
+    /// Returns a machine's directory.
     #[must_use]
     pub fn folder(&self, id: &MachineId) -> PathBuf {
         self.folders.of(id)
@@ -151,7 +156,8 @@ impl FirecrackerBackend {
             Found::Ended(intent, ended) => {
                 let epoch = intent.spec.epoch;
                 let generation = intent.spec.generation;
-                // Ended without anybody there: the log knows more than the record.
+                // If the process exited while no owner was watching, only Firecracker's log shows whether the
+                // guest powered off.
                 let ended = machine::refine(&self.folders.of(id), &intent, ended);
                 self.folders.note_end(intent, &ended)?;
                 return Ok(Adopted::Ended {
@@ -166,7 +172,8 @@ impl FirecrackerBackend {
         }
         let mut machine = FirecrackerMachine::of(self.settings.clone(), folder.clone(), intent.clone())?;
         if machine.query().await? == RunState::Paused(machine::NOT_STARTED.to_owned()) {
-            // Its owner died while it was being configured. It never ran, so nothing is lost by its end.
+            // The previous owner died while configuring the machine. The guest never ran, so killing the
+            // process loses nothing.
             self.folders.clear_failed_start(&folder, intent.clone()).await;
             return Ok(Adopted::Ended {
                 epoch: intent.spec.epoch,
@@ -192,7 +199,7 @@ impl FirecrackerBackend {
     }
 }
 
-/// Starts the process of a record whose disk is there, and lets its guest run.
+/// Spawns Firecracker for an intent record, configures it, and starts the guest. The disk must already exist.
 async fn launch_machine(
     settings: &Arc<Settings>,
     folder: &Path,
@@ -219,7 +226,7 @@ async fn launch_machine(
         command.args(jail.arguments());
     }
     let requests = plan::requests(&spec, &boot)?;
-    // The socket's path is relative: it has at most 107 bytes.
+    // Use a relative path, because a socket path is limited to 107 bytes.
     command
         .args(["--api-sock", api::SOCKET])
         .current_dir(folder)
@@ -240,7 +247,9 @@ async fn launch_machine(
     .await
 }
 
-/// A Firecracker of ours writes its errors into the folder that is named like its id. (Its working folder says nothing in a jail.)
+/// Returns the machine directory of a Firecracker process that this backend started. Such a process writes
+/// its stderr into a directory named after its `--id`. Its working directory cannot be used, because the
+/// jailer changes it.
 pub(crate) fn claimed_folder(pid: u32) -> Option<PathBuf> {
     let args = process::arguments(pid);
     let value = |name: &str| args.get(args.iter().position(|a| a == name)? + 1);

@@ -1,4 +1,5 @@
-//! What Firecracker is told before a guest runs: pure, so that a test can bend it.
+//! Builds the API requests that configure and start a Firecracker guest. The functions are pure, so that
+//! tests can inspect and modify the requests.
 
 use std::path::Path;
 
@@ -7,9 +8,9 @@ use serde_json::{Value, json};
 use super::api::Request;
 use crate::{Boot, HypervisorError, MachineSpec, NetBackend};
 
-/// Most virtual CPUs that Firecracker takes.
+/// The maximum number of vCPUs that Firecracker supports.
 pub(super) const MAX_VCPUS: u32 = 32;
-/// File names in a machine's folder.
+/// File names in a machine's directory.
 pub(super) const DISK: &str = "disk.raw";
 pub(super) const LOG: &str = "firecracker.log";
 
@@ -18,7 +19,7 @@ fn text(path: &Path) -> Result<&str, HypervisorError> {
         .ok_or_else(|| HypervisorError::Invalid(format!("path `{}` is not UTF-8", path.display())))
 }
 
-/// Refuses what Firecracker cannot do, before anything is touched.
+/// Rejects a specification that Firecracker cannot run. Call it before changing anything on the host.
 pub(super) fn check(spec: &MachineSpec) -> Result<(), HypervisorError> {
     spec.validate()?;
     if spec.vcpus > MAX_VCPUS {
@@ -36,12 +37,12 @@ pub(super) fn check(spec: &MachineSpec) -> Result<(), HypervisorError> {
     spec.expect_one_disk("firecracker")
 }
 
-/// The requests that make `spec` run, in their order; the last one starts it.
+/// Returns the requests that configure a machine for `spec`, in order. The last one starts it.
 ///
 /// # Errors
-/// [`HypervisorError::Invalid`] for a path that JSON cannot carry.
+/// Returns [`HypervisorError::Invalid`] for a path that is not UTF-8.
 pub fn requests(spec: &MachineSpec, boot: &Boot) -> Result<Vec<Request>, HypervisorError> {
-    // Info, because the line about its end is the only trace of a guest that switched itself off.
+    // Log at level Info, because the exit message is the only evidence that a guest powered itself off.
     let mut all = vec![Request::put("/logger", json!({"log_path": LOG, "level": "Info"}))];
     all.push(Request::put(
         "/machine-config",
@@ -52,8 +53,9 @@ pub fn requests(spec: &MachineSpec, boot: &Boot) -> Result<Vec<Request>, Hypervi
         members.insert("initrd_path".to_owned(), text(initrd)?.into());
     }
     all.push(Request::put("/boot-source", source));
-    // No root device in Firecracker's sense: it would append `root=/dev/vda` to the command line, and
-    // the system may well lie on a partition. Writeback makes a guest's flush a real one.
+    // The drive is not marked as the root device, because Firecracker would then append `root=/dev/vda` to
+    // the command line, and the root file system may be on a partition. Writeback makes Firecracker honour
+    // the guest's flushes.
     all.push(Request::put(
         "/drives/root",
         json!({"drive_id": "root", "path_on_host": DISK, "is_root_device": false, "is_read_only": false,

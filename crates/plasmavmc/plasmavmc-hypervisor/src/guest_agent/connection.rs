@@ -1,7 +1,7 @@
 //! The guest agent's wire protocol: one line of JSON for each request and reply.
 //!
-//! The channel is a serial line, so both ends may hold remains of an earlier connection. The byte 0xFF, which JSON cannot
-//! contain, resets the guest's parser and precedes the reply to `guest-sync-delimited`.
+//! The channel is a serial line, so both ends may hold stale data from an earlier connection. The byte 0xFF,
+//! which JSON cannot contain, resets the guest's parser and precedes the reply to `guest-sync-delimited`.
 
 use std::hash::{BuildHasher, RandomState};
 use std::io;
@@ -16,18 +16,20 @@ use super::{GuestAgentError, MAX_REPLY_BYTES, SOCKET};
 
 const DELIMITER: u8 = 0xff;
 const BUFFER_BYTES: usize = 32 << 10;
-/// The most that is discarded while synchronizing: more than the longest reply.
+/// The maximum amount of stale data to discard while synchronizing. It exceeds the longest possible reply.
 const MAX_STALE_BYTES: usize = 64 << 20;
 const MAX_SYNC_REPLY_BYTES: usize = 256;
 
-/// Limits the memory that all guests of a node together can make it allocate for large replies.
+/// Limits the number of large replies that are read at once, which bounds the memory that a node's guests can
+/// make this process allocate.
 static LARGE_REPLIES: Semaphore = Semaphore::const_new(4);
 
 #[derive(Debug)]
 pub(super) struct Connection(BufReader<UnixStream>);
 
 impl Connection {
-    /// Connects and synchronizes. No command is sent to a guest that has not responded, where it could run much later.
+    /// Connects and synchronizes. Commands are sent only after the guest has responded, because a queued
+    /// command could otherwise run much later.
     pub(super) async fn open(directory: &Path) -> Result<Self, GuestAgentError> {
         let stream = crate::serial::connect(directory, SOCKET).await?;
         let mut connection = Self(BufReader::with_capacity(BUFFER_BYTES, stream));

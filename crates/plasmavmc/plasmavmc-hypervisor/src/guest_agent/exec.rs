@@ -12,8 +12,9 @@ const MAX_STATUS_BYTES: usize = 44 << 20;
 const STATUS_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Kills process `$1` and its descendants. The guest agent has no command for that. On Linux it first checks that the
-/// process is still the guest agent's child, because the id may have been reused.
+/// Kills process `$1` and its descendants, since the guest agent has no command for that. On Linux, the
+/// script first checks that the process is still the guest agent's child, because the pid may have been
+/// reused.
 const KILL_SCRIPT: &str = r#"
 tree() { kill -STOP "$1"; for child in $(cat /proc/"$1"/task/*/children); do tree "$child"; done; kill -KILL "$1"; }
 [ -e /proc/self/status ] && ! grep -q "^PPid:.$PPID\$" "/proc/$1/status" || tree "$1"
@@ -24,26 +25,23 @@ tree() { kill -STOP "$1"; for child in $(cat /proc/"$1"/task/*/children); do tre
 pub struct ExecSpec<'a> {
     /// The program, which is looked up in the guest agent's `PATH`.
     pub program: &'a str,
-    /// Its arguments.
     pub args: &'a [String],
-    /// Its whole environment as `NAME=VALUE`. Empty: that of the guest agent.
+    /// The complete environment, as `NAME=VALUE` entries. If empty, the guest agent's environment is
+    /// inherited.
     pub env: &'a [String],
-    /// Its standard input.
     pub stdin: &'a [u8],
 }
 
 /// The result of a command that has exited.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ExecOutput {
-    /// The exit code, unless a signal ended it.
+    /// The exit code, unless a signal terminated the command.
     pub exit_code: Option<i64>,
     /// The signal, or on Windows the exception code.
     pub signal: Option<i64>,
-    /// Its standard output.
     pub stdout: Vec<u8>,
-    /// Its standard error.
     pub stderr: Vec<u8>,
-    /// The guest agent dropped the end of an output stream.
+    /// Whether the guest agent dropped the end of an output stream.
     pub truncated: bool,
 }
 
@@ -67,7 +65,8 @@ impl GuestAgent {
         Ok(self.call::<Reply>("guest-exec", arguments).await?.pid)
     }
 
-    /// The result of a command, once it has exited and its output is closed. The guest returns it only once.
+    /// Returns the result of a command once it has exited and closed its output, and `None` before that. The
+    /// guest returns the result only once.
     ///
     /// # Errors
     /// [`GuestAgentError::Rejected`] if the guest agent does not know the process.
@@ -99,10 +98,7 @@ impl GuestAgent {
         }))
     }
 
-    /// Kills a command that [`Self::exec`] started, with its descendants.
-    ///
-    /// # Errors
-    /// [`GuestAgentError`].
+    /// Kills a command that [`Self::exec`] started, together with its descendants.
     pub async fn kill(&mut self, pid: u32) -> Result<(), GuestAgentError> {
         let pid = pid.to_string();
         let killed = if self.is_windows().await? {

@@ -8,9 +8,9 @@ use serde_json::json;
 
 use super::{COMMAND_TIMEOUT, GuestAgent, GuestAgentError, decode, encode, truncate};
 
-/// Creates file `$1` with mode `$2` unless it exists. The guest agent would create it writable for everyone.
+/// Creates file `$1` with mode `$2` unless it exists. The guest agent itself would create it world-writable.
 const CREATE_SCRIPT: &str = r#"[ -e "$1" ] || { umask 077 && : >"$1" && chmod -- "$2" "$1"; }"#;
-/// Room for the JSON around a chunk.
+/// The allowance for the JSON around a chunk's data.
 const ENVELOPE_BYTES: usize = 1024;
 
 impl GuestAgent {
@@ -96,7 +96,8 @@ impl GuestAgent {
         Ok(handle)
     }
 
-    /// Closes a file after an operation. Closing flushes, so its error counts too.
+    /// Closes a file and returns the `result` of the preceding operation. Closing flushes the file, so a
+    /// failure to close is an error too.
     async fn close<T>(
         &mut self,
         handle: i64,

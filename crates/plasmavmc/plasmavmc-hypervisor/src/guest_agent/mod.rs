@@ -20,11 +20,11 @@ use serde_json::{Value, json};
 use connection::Connection;
 pub use exec::{ExecOutput, ExecSpec};
 
-/// The socket of the channel, in the VM's directory.
+/// The name of the channel's socket in the VM's directory.
 pub(crate) const SOCKET: &str = "qga.sock";
 
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
-/// Freezing flushes the guest's page cache and runs its hooks.
+/// Longer than other commands' timeout, because freezing flushes the guest's page cache and runs its hooks.
 const FREEZE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Size limit of a reply that carries no file contents or command output.
 const MAX_REPLY_BYTES: usize = 1 << 20;
@@ -38,7 +38,7 @@ pub enum GuestAgentError {
     /// The channel is broken, usually because the VM has stopped.
     #[error("the connection to the guest agent failed: {0}")]
     Io(#[from] std::io::Error),
-    /// The command may still run in the guest.
+    /// The command timed out, but may still run in the guest.
     #[error("the guest agent did not respond in time")]
     Timeout,
     /// The reply is malformed or too large.
@@ -57,22 +57,22 @@ pub struct GuestOs {
     pub id: String,
     /// The name and version for display.
     pub pretty_name: String,
-    /// The kernel's release.
     pub kernel_release: String,
 }
 
 /// A network interface of the guest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GuestInterface {
-    /// Its name in the guest.
+    /// The interface's name in the guest.
     pub name: String,
-    /// Its MAC address, or empty.
+    /// The MAC address; empty if the guest reports none.
     pub mac: String,
-    /// Its addresses with their prefix lengths, without loopback addresses.
+    /// The addresses with their prefix lengths, excluding loopback addresses.
     pub addresses: Vec<(IpAddr, u8)>,
 }
 
-/// The guest agent of one VM. QEMU serves one connection at a time, so there must be one client for each VM.
+/// A client for the guest agent of one VM. QEMU serves one connection at a time, so each VM must have only
+/// one client.
 #[derive(Debug)]
 pub struct GuestAgent {
     directory: PathBuf,
@@ -80,7 +80,7 @@ pub struct GuestAgent {
 }
 
 impl GuestAgent {
-    /// A client for the VM in `directory`. It connects on first use.
+    /// Creates a client for the VM in `directory`. It connects on first use.
     #[must_use]
     pub const fn new(directory: PathBuf) -> Self {
         Self {
@@ -90,17 +90,11 @@ impl GuestAgent {
     }
 
     /// Checks that the guest agent responds.
-    ///
-    /// # Errors
-    /// [`GuestAgentError`], as for every command.
     pub async fn ping(&mut self) -> Result<(), GuestAgentError> {
         self.call::<IgnoredAny>("guest-ping", json!({})).await.map(drop)
     }
 
-    /// The guest's operating system.
-    ///
-    /// # Errors
-    /// [`GuestAgentError`].
+    /// Returns the guest's operating system.
     pub async fn os(&mut self) -> Result<GuestOs, GuestAgentError> {
         let os: GuestOs = self.call("guest-get-osinfo", json!({})).await?;
         Ok(GuestOs {
@@ -110,10 +104,7 @@ impl GuestAgent {
         })
     }
 
-    /// The guest's host name.
-    ///
-    /// # Errors
-    /// [`GuestAgentError`].
+    /// Returns the guest's host name.
     pub async fn hostname(&mut self) -> Result<String, GuestAgentError> {
         #[derive(Deserialize)]
         #[serde(rename_all = "kebab-case")]
@@ -124,10 +115,7 @@ impl GuestAgent {
         Ok(truncate(&reply.host_name))
     }
 
-    /// The interfaces that have an address other than loopback.
-    ///
-    /// # Errors
-    /// [`GuestAgentError`].
+    /// Returns the interfaces that have an address other than loopback.
     pub async fn interfaces(&mut self) -> Result<Vec<GuestInterface>, GuestAgentError> {
         #[derive(Default, Deserialize)]
         #[serde(default, rename_all = "kebab-case")]
@@ -165,19 +153,15 @@ impl GuestAgent {
         Ok(configured.take(MAX_INTERFACES).collect())
     }
 
-    /// Flushes and freezes the guest's file systems. Returns their number.
+    /// Flushes and freezes the guest's file systems, and returns how many were frozen.
     ///
-    /// # Errors
-    /// [`GuestAgentError`]. After a timeout the guest may still freeze.
+    /// After a timeout, the guest may still freeze them.
     pub async fn freeze(&mut self) -> Result<u32, GuestAgentError> {
         let limits = (FREEZE_TIMEOUT, MAX_REPLY_BYTES);
         self.call_within("guest-fsfreeze-freeze", json!({}), limits).await
     }
 
-    /// Thaws the file systems if the guest agent froze them. Returns their number.
-    ///
-    /// # Errors
-    /// [`GuestAgentError`].
+    /// Thaws the file systems if the guest agent froze them, and returns how many were thawed.
     pub async fn thaw(&mut self) -> Result<u32, GuestAgentError> {
         // An unconditional thaw would run the guest's hooks and undo a freeze by the guest's administrator.
         if self.call::<String>("guest-fsfreeze-status", json!({})).await? != "frozen" {
@@ -187,11 +171,8 @@ impl GuestAgent {
     }
 
     /// Sets the guest's clock to the host's.
-    ///
-    /// # Errors
-    /// [`GuestAgentError`].
     pub async fn set_clock(&mut self) -> Result<(), GuestAgentError> {
-        // First, so that the time does not age while the connection is set up.
+        // Connect before reading the clock, so that the time is not stale when it is sent.
         self.ping().await?;
         let now = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
         let time = i64::try_from(now.as_nanos()).unwrap_or(i64::MAX);
@@ -215,7 +196,8 @@ impl GuestAgent {
         arguments: Value,
         (timeout, max_bytes): (Duration, usize),
     ) -> Result<T, GuestAgentError> {
-        // Into a typed value: a tree of arbitrary JSON could take 30 times the reply's size.
+        // Deserialize directly into a typed value. A tree of arbitrary JSON could take 30 times the reply's
+        // size.
         #[derive(Deserialize)]
         struct Reply<T> {
             r#return: Option<T>,
@@ -258,7 +240,8 @@ impl GuestAgent {
                 None => Connection::open(&self.directory).await?,
             };
             let line = connection.exchange(request, max_bytes).await?;
-            // Kept open: a guest agent without a host connection polls for one, which costs the guest CPU time.
+            // Keep the connection open. Without one, the guest agent polls for the host, which costs the
+            // guest CPU time.
             self.connection = Some(connection);
             Ok(line)
         };

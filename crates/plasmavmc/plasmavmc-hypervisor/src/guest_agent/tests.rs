@@ -1,4 +1,5 @@
-//! The client against a scripted guest agent. `tests/guest_agent.rs` runs it against the real one.
+//! Tests the client against a scripted guest agent. `tests/functional/guest_agent.rs` tests it against the
+//! real one.
 
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 

@@ -1,6 +1,7 @@
-//! Gives a paused guest its disks back after a migration.
+//! Reactivates the disks of a guest that stays paused after a migration.
 //!
-//! QEMU activates disks only when the guest resumes. Until then it aborts on whatever writes to them, and on another migration.
+//! QEMU itself activates disks only when the guest resumes. Until then, any write to the disks or another
+//! migration makes it abort.
 
 use serde_json::json;
 
@@ -24,16 +25,18 @@ impl KvmMachine {
         Ok(())
     }
 
-    /// QEMU before 10.0 has no command for it, but activates a node that it exports.
+    /// Activates the disks by exporting them over NBD. QEMU before 10.0 has no command for activation, but
+    /// activates any node that it exports.
     async fn activate_by_export(&mut self) -> Result<(), HypervisorError> {
-        // Refused unless an earlier attempt was interrupted.
+        // A server is running only if an earlier attempt was interrupted, so this normally fails.
         let _ = self.ask("nbd-server-stop", json!({})).await;
         self.start_nbd_server(super::mirror::IN).await?;
         let nodes = self
             .ask("query-named-block-nodes", json!({ "flat": true }))
             .await?;
         let nodes = nodes.as_array().into_iter().flatten();
-        // A file is activated with the node above it, and cannot be exported while that may resize it.
+        // Skip file nodes. They are activated with their parent node, and cannot be exported while the parent
+        // may resize them.
         for (index, node) in nodes.filter(|node| node["drv"] != "file").enumerate() {
             let export =
                 json!({ "type": "nbd", "id": format!("activate-{index}"), "node-name": node["node-name"] });

@@ -1,21 +1,21 @@
-//! Fits a q35 guest into the physical addresses that its host's CPU has.
+//! Fits a q35 guest into the physical address space of the host's CPU.
 //!
 //! ```text
-//!   | first 4 GiB | rest of the boot memory | room for hot-plug, plus 1 GiB a slot | 64-bit PCI window |
+//!   | first 4 GiB | rest of the boot memory | hot-plug area, plus 1 GiB per slot | 64-bit PCI window |
 //! ```
 //!
-//! The layout is that of `pc_max_used_gpa` in QEMU's `hw/i386/pc.c`. All sizes are in MiB.
+//! The layout follows `pc_max_used_gpa` in QEMU's `hw/i386/pc.c`. All sizes are in MiB.
 
 use super::resize::MEMORY_SLOTS;
 use crate::{HypervisorError, MachineSpec};
 
 const GIB: u64 = 1 << 10;
-/// A guest with at least this much memory has all but 2 GiB of it above 4 GiB.
+/// A guest with at least this much memory gets 2 GiB of it below 4 GiB, and the rest above.
 const SPLIT_MEMORY: u64 = 2816;
 const SLOT_ALIGNMENT: u64 = MEMORY_SLOTS as u64 * GIB;
 const PCI_WINDOW: u64 = 32 * GIB;
-/// Widths that real CPUs have, which firmware expects, each with the addresses that are usable with it. AMD reserves the
-/// last 12 GiB below 1 TiB.
+/// The address widths of real CPUs, which firmware expects, each with its usable address space. AMD reserves
+/// the last 12 GiB below 1 TiB.
 const COMMON_WIDTHS: [(u32, u64); 3] = [(36, 64 * GIB), (39, 512 * GIB), (40, 1012 * GIB)];
 
 fn needed_without_hotplug(memory: u64) -> u64 {
@@ -27,7 +27,8 @@ fn needed_without_hotplug(memory: u64) -> u64 {
     4 * GIB + high.next_multiple_of(GIB) + PCI_WINDOW
 }
 
-/// Lowers the guest's limit for memory hot-plug to what `bits` address bits can reach.
+/// Lowers the guest's memory hot-plug limit to what fits into `bits` address bits. Fails if even its boot
+/// memory does not fit.
 pub(super) fn fit(spec: &mut MachineSpec, bits: u32) -> Result<(), HypervisorError> {
     let available = 2_u64.saturating_pow(bits) >> 20;
     let Some(spare) = available.checked_sub(needed_without_hotplug(spec.memory_mib)) else {
@@ -44,7 +45,7 @@ pub(super) fn fit(spec: &mut MachineSpec, bits: u32) -> Result<(), HypervisorErr
     Ok(())
 }
 
-/// The fewest address bits that hold the guest, if a common width does.
+/// Returns the smallest common address width that holds the guest, if there is one.
 pub(super) fn fewest_bits(spec: &MachineSpec) -> Option<u32> {
     let room = spec.hotplug.max_memory_mib.saturating_sub(spec.memory_mib);
     let hotplug = if room == 0 { 0 } else { room + SLOT_ALIGNMENT };

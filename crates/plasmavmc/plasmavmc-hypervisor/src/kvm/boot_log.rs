@@ -1,4 +1,4 @@
-//! Reads from the firmware's messages whether it found something to boot.
+//! Parses firmware logs to tell whether the firmware found something to boot.
 
 use crate::BootProgress;
 
@@ -8,7 +8,7 @@ pub(super) const UEFI_ONLY_DISK: &str =
     "no bootable device: the disk has no BIOS boot code and needs UEFI firmware";
 const NO_UEFI_DEVICE: &str = "no bootable device: the UEFI firmware found no boot loader that it may start";
 
-/// The progress after `log`, which is SeaBIOS's debug output. `None` if it says nothing about that.
+/// Returns the boot progress according to SeaBIOS's debug output, or `None` if `log` has no relevant line.
 pub(super) fn seabios(log: &str) -> Option<BootProgress> {
     log.lines().rev().find_map(|line| match line {
         _ if line.starts_with("No bootable device") => Some(BootProgress::Failed(NO_BIOS_DEVICE)),
@@ -21,7 +21,7 @@ pub(super) fn seabios(log: &str) -> Option<BootProgress> {
     })
 }
 
-/// The progress after `log`, which is the serial console of a guest with OVMF.
+/// Returns the boot progress according to OVMF's messages on the serial console, or `None` if `log` has none.
 pub(super) fn ovmf(log: &str) -> Option<BootProgress> {
     log.lines().rev().find_map(|line| {
         let (_, message) = line.split_once("BdsDxe: ")?;
@@ -94,7 +94,9 @@ mod tests {
             |sector: &[u8]| String::from_iter(sector.iter().map(|byte| format!("7c00: {byte:#04x}\r\n")));
         let mut sector = [0; 512];
         assert!(!is_uefi_only_boot_sector(&dump(&sector)));
-        (sector[450], sector[510], sector[511]) = (0xee, 0x55, 0xaa);
+        sector[450] = 0xee;
+        sector[510] = 0x55;
+        sector[511] = 0xaa;
         assert!(is_uefi_only_boot_sector(&dump(&sector)));
         sector[0] = 0xeb;
         assert!(!is_uefi_only_boot_sector(&dump(&sector)));

@@ -8,14 +8,14 @@ use super::machine::KvmMachine;
 use super::volumes::device_name;
 use crate::{DiskBus, DiskId, Hardware, HypervisorError};
 
-/// Bus, id, driver and PCI address.
+/// The SCSI controllers, each as its bus type, device ID, driver and PCI address.
 const SCSI: [(DiskBus, &str, &str, &str); 2] = [
     (DiskBus::Scsi, "scsi", "virtio-scsi-pci", "0x15"),
     (DiskBus::Pvscsi, "pvscsi", "pvscsi", "0x16"),
 ];
 const AHCI_PORTS: usize = 6;
 
-/// The controllers that a guest needs beside the board's.
+/// Returns the `-device` values for the controllers that a guest needs in addition to the board's own.
 pub(super) fn controllers(hardware: &Hardware) -> Vec<String> {
     let scsi = SCSI
         .iter()
@@ -24,7 +24,8 @@ pub(super) fn controllers(hardware: &Hardware) -> Vec<String> {
         .map(|(_, id, driver, address)| format!("{driver},id={id},bus=pcie.0,addr={address}"))
         .collect();
     if hardware.volume_buses.contains(&DiskBus::Sata) {
-        // After the board's controller at 0x1f.2, so that the root disk stays the guest's first.
+        // Place them after the board's controller at 0x1f.2, so that the root disk stays the guest's first
+        // disk.
         all.extend(
             [0, 1].map(|number| format!("ich9-ahci,id=sata{number},bus=pcie.0,addr=0x1f.{}", 4 + number)),
         );
@@ -32,7 +33,7 @@ pub(super) fn controllers(hardware: &Hardware) -> Vec<String> {
     all
 }
 
-/// The port of the disk `number`, where 0 is the root disk. `None` for virtio.
+/// Returns the port of disk `number`, where 0 is the root disk. Returns `None` for virtio.
 pub(super) fn port(bus: DiskBus, number: usize) -> Option<String> {
     match (bus, number.checked_sub(1)) {
         (DiskBus::Sata, None) => Some("ide.0".to_owned()),
@@ -55,17 +56,19 @@ fn is_sata(port: &str) -> bool {
     port.starts_with("ide.") || port.starts_with("sata")
 }
 
-/// Gives a disk's device the driver and the address of `port`.
+/// Sets the driver and address of a disk's device so that it attaches to `port`.
 pub(super) fn connect(mut device: Value, port: &str) -> Value {
     let (driver, bus) = match scsi_target(port) {
         Some((controller, target)) => {
-            (device["scsi-id"], device["lun"]) = (target.into(), 0.into());
+            device["scsi-id"] = target.into();
+            device["lun"] = 0.into();
             ("scsi-hd", format!("{controller}.0"))
         }
         None if is_sata(port) => ("ide-hd", port.to_owned()),
         None => ("virtio-blk-pci", port.to_owned()),
     };
-    (device["driver"], device["bus"]) = (driver.into(), bus.into());
+    device["driver"] = driver.into();
+    device["bus"] = bus.into();
     device
 }
 
@@ -80,14 +83,16 @@ impl KvmMachine {
         Ok(format!("{controller}.{}", self.ask("qom-get", property).await?))
     }
 
-    /// QEMU removes a SCSI disk without asking the guest. A paused one cannot have unmounted it.
+    /// Whether the volume is a SCSI disk of a paused guest, and so must not be unplugged yet. QEMU removes a
+    /// SCSI disk without asking the guest, and a paused guest cannot have unmounted it.
     pub(super) async fn must_keep_scsi_disk(&mut self, id: &DiskId) -> Result<bool, HypervisorError> {
         Ok(!controllers(&self.spec().hardware).is_empty()
             && self.ask("query-status", json!({})).await?["running"] != true
             && scsi_target(&self.port_of_volume(id).await?).is_some())
     }
 
-    /// A free target, if the next volume belongs on SCSI. QEMU cannot hot-plug SATA, so such a volume is virtio until the next start.
+    /// Returns a free SCSI target if the next volume is configured for SCSI. QEMU cannot hot-plug SATA, so a
+    /// SATA volume is attached as virtio until the next start.
     pub(super) async fn free_scsi_port(
         &mut self,
         plugged: &[DiskId],

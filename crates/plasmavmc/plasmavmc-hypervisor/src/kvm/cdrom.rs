@@ -7,16 +7,17 @@ use super::machine::KvmMachine;
 use super::sandbox::Access;
 use crate::{HypervisorError, Medium};
 
-/// The name of a drive. The block node of the medium that it was started with has `-medium` appended.
+/// Returns the device ID of a drive.
 pub(super) fn device_id(drive: usize) -> String {
     format!("cdrom{drive}")
 }
 
+/// Returns the name of the block node for the medium that a drive holds at startup.
 pub(super) fn node_name(drive: usize) -> String {
     format!("cdrom{drive}-medium")
 }
 
-/// The file name of what a drive holds, from the response to `query-block`.
+/// Returns the file name of a drive's medium, given the response to `query-block`.
 fn inserted(blocks: &Value, drive: usize) -> Option<String> {
     let id = device_id(drive);
     let block = blocks.as_array()?.iter().find(|block| block["qdev"] == *id)?;
@@ -25,7 +26,7 @@ fn inserted(blocks: &Value, drive: usize) -> Option<String> {
 }
 
 impl KvmMachine {
-    /// The file names of the media in the drives.
+    /// Returns the file name of the medium in each drive.
     pub(super) async fn inserted_media(&mut self) -> Result<Vec<Option<String>>, HypervisorError> {
         let drives = self.spec().hardware.cdroms.len();
         if drives == 0 {
@@ -35,7 +36,8 @@ impl KvmMachine {
         Ok((0..drives).map(|drive| inserted(&blocks, drive)).collect())
     }
 
-    /// Opens the tray even if the guest has locked it, as the other hypervisors' managers do.
+    /// Changes or ejects a drive's medium. The tray is opened even if the guest has locked it, as other VM
+    /// managers do.
     pub(super) async fn replace_medium(
         &mut self,
         drive: usize,
@@ -53,7 +55,8 @@ impl KvmMachine {
             }
             None => self.ask("eject", json!({ "id": id, "force": true })).await?,
         };
-        // QEMU closes later media by itself. After the first change this node is gone, and the command fails.
+        // Close the node of the startup medium; QEMU closes later media by itself. After the first change,
+        // the node is gone and this command fails.
         let _ = self
             .ask("blockdev-del", json!({ "node-name": node_name(drive) }))
             .await;
@@ -61,7 +64,8 @@ impl KvmMachine {
     }
 }
 
-/// The media that the target of a migration starts with: those that the guest has now. A pending insertion follows later.
+/// Returns the media that a migration target must start with, which are those that the guest has now. A
+/// pending insertion is applied after the migration.
 pub(super) fn for_incoming(
     wanted: &[Option<Medium>],
     inserted: &[Option<String>],

@@ -1,11 +1,12 @@
-//! Copies of a volume that a guest uses: QEMU's backup job, which keeps what the guest overwrites until it is copied. So
-//! the copy is of the moment of its begin.
+//! Point-in-time copies of a volume that a guest is using. QEMU's backup job copies old data before the guest
+//! overwrites it, so the copy shows the volume as it was when the job started.
 //!
 //! ```text
-//!   begin: make the file ─> blockdev-add ─> blockdev-backup ──query-jobs: concluded──> job-dismiss ─> blockdev-del
+//!   start: create the file ─> blockdev-add ─> blockdev-backup ──query-jobs: concluded──> job-dismiss ─> blockdev-del
 //! ```
 //!
-//! A job whose owner died cannot be told from one that is wanted: it is ended, and the next attempt begins anew.
+//! A job left by a dead owner cannot be told apart from one that is still needed, so any existing job is
+//! cancelled and the copy starts afresh.
 
 use std::path::Path;
 
@@ -51,7 +52,7 @@ impl KvmMachine {
         });
         let begun = self.ask("blockdev-backup", backup).await;
         if begun.is_err() {
-            // The first error is the one that matters.
+            // Ignore a failure of the cleanup, and report the `blockdev-backup` error.
             let _ = self
                 .ask("blockdev-del", json!({ "node-name": target_name(id) }))
                 .await;

@@ -1,4 +1,4 @@
-//! Overlays and the inspection of base images, by `qemu-img`.
+//! Creates overlays and inspects base images with `qemu-img`.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -11,17 +11,18 @@ use tokio::time::timeout;
 
 use crate::{DiskSpec, HypervisorError, ImageFormat};
 
-/// Longest time for one run of `qemu-img` (it only touches headers here).
+/// The timeout for the `qemu-img` runs in this module, which only read or write headers.
 const LIMIT: Duration = Duration::from_secs(30);
-/// Largest virtual size of an image or overlay: 16 TiB, as in the API.
+/// The maximum virtual size of an image or overlay: 16 TiB, the same limit as in the API.
 pub(crate) const MAX_VIRTUAL_BYTES: u64 = 16 << 40;
 
-/// Runs `qemu-img` and returns what it printed.
+/// Runs `qemu-img` and returns its standard output.
 pub(crate) async fn qemu_img(args: &[&std::ffi::OsStr], limit: Duration) -> Result<Vec<u8>, HypervisorError> {
     qemu_img_until(args, limit, std::future::pending()).await
 }
 
-/// As [`qemu_img`], but fails when `interrupt` returns. In every case the process has exited, and its locks are free.
+/// Like [`qemu_img`], but fails as soon as `interrupt` completes. It waits for the process to exit before
+/// returning, so that the image locks are free.
 pub(crate) async fn qemu_img_until(
     args: &[&std::ffi::OsStr],
     limit: Duration,
@@ -54,7 +55,7 @@ pub(crate) async fn qemu_img_until(
         () = tokio::time::sleep(limit) => crate::folders::timed_out("qemu-img", limit),
         error = interrupt => error,
     };
-    // Only storage that hangs keeps a killed process alive, and its lock then refuses the next user.
+    // A killed process stays alive only if the storage hangs. Its lock then keeps the next user out.
     let _ = timeout(LIMIT, child.kill()).await;
     Err(error)
 }
@@ -67,13 +68,13 @@ async fn read_all(pipe: Option<impl AsyncRead + Unpin>) -> std::io::Result<Vec<u
     Ok(bytes)
 }
 
-/// Checks that an image may serve as a base and returns its virtual size in bytes.
+/// Checks that an image is safe to use as a base image, and returns its virtual size in bytes.
 ///
-/// An image can name other files of the host as its backing or data file; started as a base it would
-/// hand their contents to the guest. Such an image is refused.
+/// An image can name another file on the host as its backing or data file, which would expose that file's
+/// contents to the guest. Such an image is rejected.
 ///
 /// # Errors
-/// [`HypervisorError::BadImage`] and failures of `qemu-img`.
+/// Returns [`HypervisorError::BadImage`], or an error if `qemu-img` fails.
 pub async fn inspect(image: &Path, format: ImageFormat) -> Result<u64, HypervisorError> {
     let bad = |reason: &str| HypervisorError::BadImage {
         path: image.to_owned(),
@@ -103,7 +104,7 @@ pub async fn inspect(image: &Path, format: ImageFormat) -> Result<u64, Hyperviso
     Ok(size)
 }
 
-/// The size that a new disk gets: the requested one, and at least that of its base image.
+/// Returns the size of a new disk: the requested size, but at least that of its base image.
 pub(crate) async fn initial_size(disk: &DiskSpec) -> Result<u64, HypervisorError> {
     match disk.base() {
         Some(image) => Ok(disk.size_bytes.max(inspect(image, disk.format).await?)),
@@ -111,7 +112,8 @@ pub(crate) async fn initial_size(disk: &DiskSpec) -> Result<u64, HypervisorError
     }
 }
 
-/// Makes `target` as a qcow2 overlay of the image, or as an empty disk, unless it exists. Whole or not at all.
+/// Atomically creates `target` as a qcow2 overlay of the base image, or as an empty disk if there is none.
+/// Does nothing if `target` exists.
 pub(crate) async fn ensure_overlay(disk: &DiskSpec, target: &Path) -> Result<(), HypervisorError> {
     if target.exists() {
         return Ok(());
@@ -136,7 +138,7 @@ pub(crate) async fn ensure_overlay(disk: &DiskSpec, target: &Path) -> Result<(),
         Err(error) => Err(error),
     };
     if made.is_err() {
-        // Nothing half-made may stay behind, least of all on a full disk.
+        // Do not leave a partial file behind, especially if the disk is full.
         let _ = std::fs::remove_file(&part);
     }
     made

@@ -5,9 +5,11 @@
 //!                  └────────── old data ──────────────^
 //! ```
 //!
-//! The scratch file has no name and holds only what the guest overwrites meanwhile. A checkpoint is a dirty bitmap on the
-//! disk that is never cleared, so no failure can lose a change; it ends with the process. The scratch node has a frozen
-//! bitmap under the new checkpoint's name: the changes to export, and the record of what to remove after a failure.
+//! The scratch file is unlinked and holds only the old data that the guest overwrites during the export.
+//!
+//! A checkpoint is a dirty bitmap on the disk. It is never cleared, so no failure can lose a change, and it
+//! lasts until the QEMU process exits. The scratch node has a frozen bitmap with the new checkpoint's name.
+//! That bitmap holds the changes to export, and also records which checkpoint to remove after a failure.
 
 use futures::future::BoxFuture;
 use serde_json::{Value, json};
@@ -18,17 +20,17 @@ use crate::export::{Checkpoint, DiskReader, LiveExport};
 use crate::folders::remove_file;
 use crate::{DiskId, HypervisorError, serial};
 
-/// Followed by the disk's index: the scratch node, its job and its NBD export.
+/// Followed by a disk's index, this names the disk's scratch node, backup job and NBD export.
 const SCRATCH: &str = "export-";
-/// The scratch file, until QEMU has opened it.
+/// The name of the scratch file, which is unlinked once QEMU has opened it.
 const SCRATCH_FILE: &str = "export.qcow2";
-/// The job, node and file of a backup that an older agent may have left in a running guest.
+/// The names of the job, node and file of a backup that an older agent may have left in a running guest.
 const OLD_BACKUP: &str = "backup";
 pub(super) const OLD_BACKUP_FILE: &str = "backup.qcow2";
 const SOCKET: &str = "export.sock";
-/// Begins the name of a checkpoint's bitmap.
+/// The prefix of a checkpoint's bitmap name.
 const CHECKPOINT: &str = "checkpoint:";
-/// Most checkpoints of other series that a disk keeps.
+/// The maximum number of checkpoints of other series that a disk keeps.
 const MAX_OTHER_CHECKPOINTS: usize = 32;
 
 fn bitmaps(node: &Value) -> impl Iterator<Item = &str> {
@@ -50,7 +52,8 @@ impl Checkpoint {
         format!("{CHECKPOINT}{}:", self.series)
     }
 
-    /// The size is part of the name, so that a resized disk is exported in full.
+    /// Returns the bitmap name for a checkpoint. It includes the disk's size, so that a resized disk is
+    /// exported in full.
     fn bitmap(&self, name: &str, disk: &Value) -> String {
         format!("{}{name}:{}", self.series_prefix(), node_size(disk))
     }
@@ -119,6 +122,8 @@ impl KvmMachine {
         Ok(())
     }
 
+    /// Starts copy-before-write on all disks in one transaction, so that they share one point in time, and
+    /// opens a reader for each.
     async fn fleece(
         &mut self,
         disks: &[Option<DiskId>],
@@ -139,7 +144,7 @@ impl KvmMachine {
             };
             exports.push((scratch, changes));
         }
-        // The jobs come first: they hold the guest's writes back until the transaction ends.
+        // The jobs come first, because they block the guest's writes until the transaction ends.
         jobs.append(&mut tracking);
         self.ask("transaction", json!({ "actions": jobs })).await?;
         self.start_nbd_server(SOCKET).await?;
@@ -160,8 +165,8 @@ impl KvmMachine {
         Ok(readers)
     }
 
-    /// Drops a disk's outdated checkpoints and adds the actions for the new one. Returns the scratch node's bitmap if
-    /// the changes since the earlier checkpoint are known.
+    /// Removes a disk's outdated checkpoints, and appends the actions that create the new one. Returns the
+    /// name of the scratch node's bitmap if the changes since the earlier checkpoint are known.
     async fn track(
         &mut self,
         disk: &Value,
@@ -179,7 +184,7 @@ impl KvmMachine {
         let since = since.filter(|since| bitmaps(disk).any(|name| name == since));
         let prefix = checkpoint.series_prefix();
         let (own, others): (Vec<_>, Vec<_>) = bitmaps(disk).partition(|name| name.starts_with(&prefix));
-        // QEMU lists the newest bitmap first.
+        // QEMU lists the newest bitmap first, so this removes the oldest checkpoints of other series.
         for name in own
             .into_iter()
             .chain(others.into_iter().skip(MAX_OTHER_CHECKPOINTS))
@@ -202,7 +207,8 @@ impl KvmMachine {
         }))
     }
 
-    /// Removes whatever there is of an export. The checkpoint of a `complete` one stays.
+    /// Removes all state of an export, however far it got. The new checkpoint is kept only if the export is
+    /// `complete`.
     async fn clear_export(&mut self, complete: bool) -> Result<(), HypervisorError> {
         remove_file(&self.folder().join(SCRATCH_FILE))?;
         let nodes = self
@@ -216,10 +222,12 @@ impl KvmMachine {
             remove_file(&self.folder().join(OLD_BACKUP_FILE))?;
         }
         if scratches.is_empty() {
-            // An NBD server would then belong to an incoming migration.
+            // There is no export. Any running NBD server belongs to an incoming migration, and must not be
+            // stopped.
             return Ok(());
         }
-        // Refused if the export did not get that far. If it fails otherwise, so does closing the nodes below.
+        // This fails if the export never started the server. If it fails for another reason, closing the
+        // nodes below fails too.
         let _ = self.ask("nbd-server-stop", json!({})).await;
         let unused: Vec<&str> = scratches.iter().flat_map(|node| bitmaps(node)).collect();
         for disk in disks.into_iter().filter(|_| !complete) {

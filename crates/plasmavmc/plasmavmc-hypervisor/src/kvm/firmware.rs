@@ -1,4 +1,5 @@
-//! Finds the host's UEFI firmware by QEMU's descriptors (`docs/interop/firmware.json`), and keeps a VM's variable store.
+//! Finds the host's UEFI firmware through QEMU's descriptors (`docs/interop/firmware.json`), and creates a
+//! VM's variable store.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -19,7 +20,7 @@ pub(super) struct Flash {
     pub(super) variables: PathBuf,
 }
 
-/// The host's optional devices, as node features: `uefi`, `secure_boot` and `tpm`.
+/// Returns the optional devices that this host supports, as node features: `uefi`, `secure_boot` and `tpm`.
 #[must_use]
 pub fn host_features() -> Vec<&'static str> {
     let descriptors = descriptors();
@@ -40,9 +41,9 @@ fn which(program: &str) -> Option<PathBuf> {
         .find(|file| file.is_file())
 }
 
-/// The descriptors, most preferred first.
+/// Returns the firmware descriptors, most preferred first.
 fn descriptors() -> Vec<Value> {
-    // Where QEMU is not installed below /usr, as on NixOS, its own firmware is beside it.
+    // If QEMU is not installed under `/usr`, as on NixOS, its firmware is under its own prefix.
     let own = which(super::default_program())
         .and_then(|qemu| Some(qemu.canonicalize().ok()?.parent()?.join("../share/qemu/firmware")));
     let directories = own.into_iter().chain(DESCRIPTOR_DIRECTORIES.map(PathBuf::from));
@@ -54,7 +55,8 @@ fn descriptors() -> Vec<Value> {
     files.values().filter_map(read).collect()
 }
 
-/// The code and the variable template that a descriptor names, if it is of that kind and installed.
+/// Returns the code and variable template that a descriptor names, if it describes this kind of firmware and
+/// the files are installed.
 fn flash_of(descriptor: &Value, firmware: Firmware) -> Option<Flash> {
     let lists = |list: &Value, word: &str| list.as_array().is_some_and(|list| list.contains(&word.into()));
     let has = |feature| lists(&descriptor["features"], feature);
@@ -90,7 +92,8 @@ const fn store_name(firmware: Firmware) -> Option<&'static str> {
     }
 }
 
-/// The flash of a VM; its variable store is made from the template at first. `None` for a BIOS.
+/// Returns the flash files for a VM, or `None` for a BIOS. On first use, the VM's variable store is created
+/// from the template.
 pub(super) fn prepare(firmware: Firmware, vm_directory: &Path) -> Result<Option<Flash>, HypervisorError> {
     let Some(name) = store_name(firmware) else {
         return Ok(None);

@@ -10,38 +10,42 @@ use super::machine::KvmMachine;
 use crate::serial::{self, CONSOLE_LOG};
 use crate::{AgentChannel, BootProgress, DiskCounters, GuestProbe, HypervisorError};
 
-/// The ids of the character devices.
+/// The IDs of the character devices for the guest agent and the BIOS log.
 pub(super) const AGENT_CHARDEV: &str = "qga";
 pub(super) const BIOS_CHARDEV: &str = "bioslog";
-/// How much of the firmware's output is kept and read. A power of two.
+/// How much of the firmware's output is buffered and read. Must be a power of two.
 pub(super) const FIRMWARE_LOG_BYTES: usize = 16 << 10;
-/// A firmware that says nothing conclusive for this long is one whose messages are not understood.
+/// If the firmware logs nothing conclusive for this long, its messages are assumed to be unrecognized, and
+/// the progress becomes unknown.
 const FIRMWARE_TIMEOUT: Duration = Duration::from_secs(180);
-/// Reading the BIOS log empties it. A failure is written back in this form, for the next agent process to find.
+/// Markers for boot failures, with their reasons. Reading the BIOS log empties it, so a failure is written
+/// back as a marker for the next agent process to find.
 const FAILED_EARLIER: [(&str, &str); 2] = [
     ("[no device]\n", boot_log::NO_BIOS_DEVICE),
     ("[UEFI only]\n", boot_log::UEFI_ONLY_DISK),
 ];
 
-/// What is remembered between two probes.
+/// The state that is kept between two probes of a guest.
 #[derive(Debug, Default)]
 pub(super) struct GuestWatch {
     pub(super) resumes: u64,
     boot: BootProgress,
     booting_since: Option<Instant>,
     is_bios: bool,
-    /// The unfinished last line of the BIOS log.
+    /// The incomplete last line of the BIOS log.
     partial_line: String,
-    /// The length of the console log when this boot began, and when it was last read.
+    /// The length of the console log when this boot began.
     console_start: u64,
+    /// The length of the console log when it was last read.
     console_read: u64,
-    /// Bytes read, bytes written, reads and writes: of each device at the last probe, and in total.
+    /// Each device's counters at the last probe: bytes read, bytes written, reads and writes.
     by_device: BTreeMap<String, [u64; 4]>,
+    /// The same counters, accumulated over all devices.
     total: [u64; 4],
 }
 
 impl GuestWatch {
-    /// The firmware starts now, and the console log has this length.
+    /// Records that the firmware is starting now, when the console log has the given length.
     pub(super) fn begin_boot(&mut self, console_length: u64) {
         self.boot = BootProgress::Firmware;
         self.booting_since = Some(Instant::now());
@@ -49,7 +53,8 @@ impl GuestWatch {
         self.console_read = console_length;
     }
 
-    /// Adds up increases, so that the totals do not fall when a disk is detached.
+    /// Returns the disk totals. Only increases are accumulated, so that the totals do not fall when a disk is
+    /// detached.
     fn count_disks(&mut self, devices: &Value) -> DiskCounters {
         let before = std::mem::take(&mut self.by_device);
         for device in devices.as_array().into_iter().flatten() {
@@ -114,7 +119,7 @@ impl KvmMachine {
         if self.watch.boot == BootProgress::Firmware {
             let since = self.watch.booting_since.get_or_insert_with(Instant::now);
             let overdue = since.elapsed() > FIRMWARE_TIMEOUT;
-            // A guest that migrates here has booted elsewhere.
+            // A guest that migrated to this host booted elsewhere, so no firmware messages will appear.
             let migrated = !self.watch.is_bios
                 && self.watch.console_read == self.watch.console_start
                 && (status["status"] == "inmigrate"
@@ -147,6 +152,7 @@ impl KvmMachine {
         let earlier = earlier.filter(|_| self.watch.boot == BootProgress::Unknown);
         let progress = boot_log::seabios(&log).or(earlier.map(|(_, why)| BootProgress::Failed(why)));
         if let Some(mut progress) = progress {
+            // The BIOS has loaded the boot sector at 0x7c00. Check that it contains boot code.
             if progress == BootProgress::Started {
                 let dump = json!({ "command-line": "xp /512xb 0x7c00" });
                 let dump = self.ask("human-monitor-command", dump).await.unwrap_or_default();

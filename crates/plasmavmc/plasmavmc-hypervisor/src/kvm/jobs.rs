@@ -1,4 +1,4 @@
-//! QEMU's block jobs, each of which writes to a node of its own.
+//! Manages QEMU's block jobs. Each job writes to its own target node.
 
 use std::path::Path;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::HypervisorError;
 use crate::folders::{remove_file, timed_out};
 use crate::space::Reserve;
 
-/// How long a job may take to end.
+/// How long to wait for a cancelled job to stop.
 const END_LIMIT: Duration = Duration::from_secs(20);
 pub(super) const POLL: Duration = Duration::from_millis(10);
 
@@ -39,7 +39,8 @@ impl KvmMachine {
             .cloned())
     }
 
-    /// Creates the empty file that `job` is going to copy a disk to, unless `data_bytes` cannot fit.
+    /// Creates the empty file that `job` will copy a disk into. Fails if there is not enough free space for
+    /// `data_bytes`.
     pub(super) async fn prepare_copy(
         &mut self,
         job: &str,
@@ -56,18 +57,18 @@ impl KvmMachine {
         Ok(())
     }
 
-    /// Fails once a job has reached the reserve of free space.
+    /// Fails if the free space has fallen below the job's reserve.
     pub(super) fn check_reserve(&self, job: &str) -> Result<(), HypervisorError> {
         self.reserves.get(job).map_or(Ok(()), |reserve| reserve.check(0))
     }
 
-    /// Cancels and dismisses a job, if it exists. The caller sets the time limit.
+    /// Cancels and dismisses a job, if it exists. The caller must apply a timeout.
     pub(super) async fn end_job(&mut self, job: &str) -> Result<(), HypervisorError> {
         while let Some(found) = self.job(job).await? {
             if found["status"] == "concluded" {
                 self.ask("job-dismiss", json!({ "id": job })).await?;
             } else {
-                // Refused for one that is ending already.
+                // This fails if the job is already stopping.
                 let _ = self.ask("job-cancel", json!({ "id": job })).await;
                 sleep(POLL).await;
             }
@@ -76,7 +77,7 @@ impl KvmMachine {
         Ok(())
     }
 
-    /// Ends a job and closes its target, as far as they are there.
+    /// Ends a job and closes its target node, skipping either one if it does not exist.
     pub(super) async fn clear_job(&mut self, job: &str, target: &str) -> Result<(), HypervisorError> {
         timeout(END_LIMIT, self.end_job(job))
             .await
@@ -87,7 +88,8 @@ impl KvmMachine {
         Ok(())
     }
 
-    /// Whether a job has copied everything; it is cleared then, and when it has failed.
+    /// Returns whether a job has copied everything. A job that has finished or failed is cleared, and the
+    /// partial file of a failed copy is removed.
     pub(super) async fn job_is_done(&mut self, job: &str, target: &str) -> Result<bool, HypervisorError> {
         let lost = || HypervisorError::Monitor("the copy job no longer exists".to_owned());
         let found = self.job(job).await?.ok_or_else(lost)?;

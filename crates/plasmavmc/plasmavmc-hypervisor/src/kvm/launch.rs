@@ -1,4 +1,4 @@
-//! What a QEMU process is given at its start and afterwards: its profile, its cgroup and its files.
+//! Sets up a QEMU process's profile, cgroup and file access, at startup and while it runs.
 
 use std::path::Path;
 
@@ -16,13 +16,14 @@ use crate::{
     AcceleratorKind, DiskId, Ended, Hypervisor, HypervisorError, Machine, MachineSpec, RunningPlatform,
 };
 
-/// What QEMU printed before its last crash.
+/// The file that keeps QEMU's stderr from its last crash.
 const CRASH_LOG: &str = "qemu-crash.log";
 
-/// How much more a disk can cache if each of its 48 frozen layers has 32 MiB. QEMU cannot shrink those that it opened at start.
+/// How much more memory a disk's caches can use if each of its 48 frozen layers has a 32 MiB cache. QEMU
+/// cannot shrink the caches of layers that it opened at startup.
 const UNBOUNDED_CACHES_FACTOR: usize = 11;
 
-/// Saves the messages of a process that has crashed, which the next one would overwrite.
+/// Saves the stderr of a crashed process, which the next process would overwrite.
 pub(super) fn keep_crash_log(folder: &Path) -> Result<(), HypervisorError> {
     let log = folder.join(super::ERRORS);
     let kept = folder.join(CRASH_LOG);
@@ -34,7 +35,8 @@ pub(super) fn keep_crash_log(folder: &Path) -> Result<(), HypervisorError> {
 }
 
 impl KvmBackend {
-    /// Chooses the profile of a process that is about to start, fits `spec` to the host, and creates the cgroup.
+    /// Chooses the profile for a process that is about to start, adjusts `spec` to the host's limits, and
+    /// creates the cgroup.
     pub(super) async fn choose_profile(
         &self,
         spec: &mut MachineSpec,
@@ -65,21 +67,21 @@ impl KvmBackend {
         Ok(profile)
     }
 
-    /// Removes the cgroup of a VM whose process has ended unobserved, or never started.
+    /// Removes the cgroup of a VM whose process never started, or exited while no owner was watching.
     pub(super) async fn remove_cgroup(&self, folder: &Path) {
         Cgroups::new(&self.host.settings).of(folder).remove().await;
     }
 }
 
 impl KvmMachine {
-    /// Gives the running QEMU access to a host file and returns the name by which QEMU opens it. The files of `blockdev-add`
-    /// need no call.
+    /// Gives the running QEMU access to a host file, and returns the name by which QEMU can open it. Files
+    /// named in `blockdev-add` are granted automatically.
     pub(super) fn grant(&self, path: &Path, access: Access) -> Result<String, HypervisorError> {
         self.grant_all(&[Grant::new(path, access)])?;
         utf8(path).map(str::to_owned)
     }
 
-    /// Takes away QEMU's access to a volume that it has closed.
+    /// Revokes QEMU's access to a volume that it has closed.
     pub(super) fn revoke_volume(&self, id: &DiskId) -> Result<(), HypervisorError> {
         if !self.profile().confined {
             return Ok(());
@@ -92,7 +94,8 @@ impl KvmMachine {
         sandbox::grant_running(self.folder(), self.profile(), self.pid(), grants)
     }
 
-    /// Treats disks that are added at run time like those of the command line.
+    /// Applies the same tuning and file grants to disks that are added at run time as to those on the command
+    /// line.
     pub(super) fn prepare_command(&self, name: &str, arguments: &mut Value) -> Result<(), HypervisorError> {
         match name {
             "device_add" => self.profile().tune_device(arguments),
@@ -105,7 +108,8 @@ impl KvmMachine {
         Ok(())
     }
 
-    /// Fits the limits of the guest's cgroup to its size and its open disks. Call it before the guest grows.
+    /// Adjusts the guest's cgroup limits to the given size and its open disks. Call it before the guest
+    /// grows.
     pub(super) async fn set_limits(&mut self, vcpus: u32, memory_mib: u64) -> Result<(), HypervisorError> {
         let mut disks = self.seen().await?.nodes.len() + usize::from(self.has_own_disk());
         if !self.profile().bounded_caches {
@@ -115,13 +119,14 @@ impl KvmMachine {
         cgroup.map_or(Ok(()), |cgroup| cgroup.set_limits(vcpus, memory_mib, disks))
     }
 
-    /// As [`Self::set_limits`], for the guest's present size.
+    /// Like [`Self::set_limits`], but for the guest's current size.
     pub(super) async fn refresh_limits(&mut self) -> Result<(), HypervisorError> {
         let size = self.topology().await?.size();
         self.set_limits(size.vcpus, size.memory_mib).await
     }
 
-    /// Asks QEMU itself, because the record of an older build's guest says too little. `None` for a microvm.
+    /// Queries the platform from QEMU, because the intent record of a guest started by an older build lacks
+    /// the details. Returns `None` for a microvm.
     pub(super) async fn query_platform(&mut self) -> Result<Option<RunningPlatform>, HypervisorError> {
         let class = self
             .ask("qom-get", json!({ "path": "/machine", "property": "type" }))

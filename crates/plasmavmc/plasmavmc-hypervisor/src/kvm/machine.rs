@@ -22,21 +22,21 @@ use crate::{
     RunState, RunningPlatform, VolumeDisk,
 };
 
-/// Longest time for an answer of the monitor. On a busy host QEMU's main loop can stand for seconds.
+/// The timeout for a monitor command. On a busy host, QEMU's main loop can stall for seconds.
 const COMMAND_LIMIT: Duration = Duration::from_secs(10);
-/// Time that QEMU gets to close its files after `quit`.
+/// How long QEMU gets to close its files after `quit`.
 const QUIT_LIMIT: Duration = Duration::from_secs(5);
-/// Longest time that firmware is given before a reset may hit it.
+/// The longest time that a reset is delayed to let the firmware initialize.
 const FIRMWARE_LIMIT: Duration = Duration::from_secs(5);
 const FIRMWARE_POLL: Duration = Duration::from_millis(50);
 const CONNECT_TRIES: u32 = 100;
 const CONNECT_PAUSE: Duration = Duration::from_millis(20);
-/// How long a process whose monitor hung up may take to be gone.
+/// How long to wait for the process to exit after its monitor has disconnected.
 const DYING_LIMIT: Duration = Duration::from_secs(2);
-/// Pause between looks at a process whose monitor has hung up.
+/// How often to check a process whose monitor has disconnected.
 const GONE_POLL: Duration = Duration::from_millis(200);
 
-/// A machine and the connection to its monitor.
+/// A handle to a QEMU process, with the connection to its monitor.
 #[derive(Debug)]
 pub(super) struct KvmMachine {
     folder: PathBuf,
@@ -46,18 +46,19 @@ pub(super) struct KvmMachine {
     platform: Option<RunningPlatform>,
     qmp: Qmp,
     pub(super) watch: super::guest::GuestWatch,
-    /// While the firmware of a fresh machine runs: until when at the latest, and the console log's length then.
+    /// Set after a start or reset: the time by which the firmware is assumed to have initialized, and the
+    /// length of the console log when it began.
     firmware: Option<(Instant, u64)>,
-    /// Filled when this owner has seen the guest switch itself off.
+    /// Set once this handle has ended the machine.
     ended: Option<Ended>,
-    /// Where each of this owner's block jobs has to stop.
+    /// The free-space reserve of each block job that this owner started, by job ID.
     pub(super) reserves: BTreeMap<String, Reserve>,
-    /// It is known that no migration has left the disks inactive.
+    /// Whether the disks are known to be active. A migration can leave them inactive.
     pub(super) disks_active: bool,
 }
 
 impl KvmMachine {
-    /// Connects to the machine that the record describes; its process is alive.
+    /// Connects to the live process that the intent record names.
     pub(super) async fn connect(folder: PathBuf, intent: Intent) -> Result<Self, HypervisorError> {
         let run = intent
             .run
@@ -94,10 +95,11 @@ impl KvmMachine {
         }
         machine.platform = machine.query_platform().await?;
         if let Some(platform) = &machine.platform {
-            // The target of a migration keeps them, also for a guest that an older build started.
+            // A migration target must use the same address bits, even for a guest that an older build
+            // started.
             machine.intent.profile.guest.address_bits = platform.address_bits;
         }
-        // Pins the machine type of a guest that an older build started.
+        // Pin the machine type of a guest that an older build started.
         if let (None, Some(platform)) = (&machine.profile().guest.machine_type, &machine.platform) {
             machine.intent.profile.guest.machine_type = Some(platform.machine_type.clone());
             machine.intent.write(&machine.folder)?;
@@ -135,9 +137,11 @@ impl KvmMachine {
         self.firmware = (!limit.is_zero()).then(|| (Instant::now() + limit, self.log_length()));
     }
 
-    /// SeaBIOS hangs for ever when it is reset while it sets itself up (seen with QEMU 7.2 under TCG:
-    /// one reset in four within its first 120 ms). So a reset waits until the guest has written to its
-    /// console, which no firmware does here, or until the firmware must be through.
+    /// Waits until it is safe to reset the guest.
+    ///
+    /// SeaBIOS hangs forever if it is reset while it initializes (seen with QEMU 7.2 under TCG, for one in
+    /// four resets within the first 120 ms). So this waits until the guest has written to its console, which
+    /// the BIOS does not do here, or until the firmware must have finished.
     async fn firmware_is_through(&self) {
         if let Some((until, length)) = self.firmware {
             while Instant::now() < until && self.log_length() <= length {
@@ -147,7 +151,8 @@ impl KvmMachine {
     }
 
     async fn reset_machine(&mut self) -> Result<(), HypervisorError> {
-        // One that was stopped for it executes nothing, and its firmware is through or has not begun.
+        // A guest that was paused for the reset executes nothing, and its firmware has either finished or not
+        // begun.
         if !matches!(self.query().await?, RunState::Paused(_)) {
             self.firmware_is_through().await;
         }
@@ -162,6 +167,7 @@ impl KvmMachine {
         self.ask(name, json!({})).await
     }
 
+    /// Runs a QMP command, reconnecting first if the monitor has disconnected while the process is alive.
     pub(super) async fn ask(
         &mut self,
         name: &'static str,
@@ -174,7 +180,8 @@ impl KvmMachine {
         self.qmp.execute(name, arguments, COMMAND_LIMIT).await
     }
 
-    /// Gives QEMU an open file under a name, which the next command that takes a descriptor consumes.
+    /// Passes an open file to QEMU under `name`. A later command that takes a descriptor consumes it by that
+    /// name.
     pub(super) async fn pass_file(&mut self, name: &str, file: &fs::File) -> Result<(), HypervisorError> {
         self.qmp.send_file(file, COMMAND_LIMIT).await?;
         self.ask("getfd", json!({ "fdname": name })).await.map(drop)
@@ -186,7 +193,7 @@ impl KvmMachine {
         }
         let answer = match self.command("query-status").await {
             Ok(answer) => answer,
-            // A process that dies closes its sockets a moment before it is gone.
+            // An exiting process closes its sockets a moment before it is gone.
             Err(_) if self.qmp.is_closed() && self.process.wait_end(DYING_LIMIT).await => {
                 return Ok(RunState::Gone);
             }
@@ -201,13 +208,13 @@ impl KvmMachine {
         )
     }
 
-    /// A guest that is switched off or gone can do nothing but be ended.
+    /// Fails unless the guest is running or paused.
     pub(super) async fn expect_guest(&mut self, act: &'static str) -> Result<(), HypervisorError> {
         let state = self.query().await?;
         state.expect_guest(&self.info.id, act)
     }
 
-    /// A guest in ACPI S3 ignores both `cont` and the power button.
+    /// Wakes a guest from ACPI S3, in which it ignores both `cont` and the power button.
     async fn wake_if_suspended(&mut self) -> Result<(), HypervisorError> {
         if self.query().await?.is_suspended() {
             self.command("system_wakeup").await?;
@@ -225,7 +232,7 @@ impl KvmMachine {
             Ok(RunState::PoweredOff) => Ended::PoweredOff,
             Ok(RunState::Running | RunState::Paused(_)) | Err(_) => Ended::Forced,
         };
-        // `quit` closes the disk in order; a process that does not listen is killed.
+        // `quit` closes the disks cleanly. A process that does not respond or exit in time is killed.
         let quit = self.qmp.execute("quit", json!({}), QUIT_LIMIT).await;
         if quit.is_err() || !self.process.wait_end(QUIT_LIMIT).await {
             kill(&self.process, &self.folder).await?;
@@ -247,7 +254,7 @@ async fn open_monitor(folder: &Path) -> Result<Qmp, HypervisorError> {
     let stream = loop {
         match connect(folder, MONITOR).await {
             Ok(stream) => break stream,
-            // Between its making and its first listening the socket refuses.
+            // The socket refuses connections between its creation and QEMU's call to `listen`.
             Err(error) if error.kind() == io::ErrorKind::ConnectionRefused && tries < CONNECT_TRIES => {
                 tries += 1;
                 tokio::time::sleep(CONNECT_PAUSE).await;
@@ -310,7 +317,7 @@ impl Machine for KvmMachine {
             self.wake_if_suspended().await?;
             self.watch.resumes += 1;
             if self.firmware.is_some() {
-                // It may have been reset while it stood still: its firmware begins now.
+                // The guest may have been reset while it was paused, in which case its firmware starts now.
                 self.note_firmware(FIRMWARE_LIMIT);
             }
             Ok(())

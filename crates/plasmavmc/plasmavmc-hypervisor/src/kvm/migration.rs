@@ -1,14 +1,14 @@
-//! A guest's way from one QEMU to another, over sockets that its owners connect.
+//! Live migration of a guest between two QEMU processes, over sockets that their owners connect.
 //!
 //! ```text
-//!   source:  running ──send──> memory travels ──> stands still, disks closed for writing ("postmigrate")
-//!                  ^                                  │ resume: it has them again
+//!   source:  running ──send──> copying memory ──> paused, disks closed for writing ("postmigrate")
+//!                  ^                                  │ resume: reopens the disks
 //!                  └──────────────────────────────────┘
-//!   target:  waits, disks closed for writing ────────> loaded, stands still ──resume──> runs, has the disks
+//!   target:  waiting, disks closed for writing ──────> loaded, paused ──resume──> running, holds the disks
 //! ```
 //!
-//! Whoever is resumed takes the image's lock, and the other is refused from then on: QEMU itself keeps the disk from being
-//! written by both. Which of them it is to be is the owners' business.
+//! The side that is resumed first takes the image's lock, and resuming the other side then fails. QEMU itself
+//! therefore prevents both from writing to the disk. The owners decide which side is resumed.
 
 use std::time::Duration;
 
@@ -24,42 +24,44 @@ use crate::folders::timed_out;
 use crate::serial::{connect, listen};
 use crate::{ConsoleStream, DiskId, HypervisorError, MachineSpec, NicId, Passage, Portrait};
 
-/// Sockets in the machines' folders.
+/// The names of the migration sockets in a machine's directory.
 const OUT: &str = "out.sock";
 const IN: &str = "in.sock";
-/// How long QEMU may take to connect to a socket, or to open one.
+/// How long to wait for QEMU to connect to the migration socket.
 const SOCKET_LIMIT: Duration = Duration::from_secs(20);
-/// How long it may take to end sending.
+/// How long to wait for a cancelled migration to stop.
 const CANCEL_LIMIT: Duration = Duration::from_secs(20);
 const POLL: Duration = Duration::from_millis(20);
-/// The guest is stopped when the rest can be sent in this time.
+/// QEMU pauses the guest once the remaining state can be sent within this time.
 const LAST_STEP_MS: u64 = 300;
-/// More than any network has: the network is the limit.
+/// Higher than any network's speed, so that QEMU does not throttle the migration.
 const BYTES_PER_S: u64 = 100 << 30;
 
-/// What the machine looks like to its guest, as far as that is not in the specification.
+/// The guest-visible hardware that the specification does not determine. A migration target must reproduce it
+/// exactly.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Guise {
-    /// The very version of the mainboard.
+    /// The exact, versioned machine type.
     pub(super) board: String,
     /// Volumes and the ports that they are plugged into.
     disks: Vec<(DiskId, String)>,
-    /// It has a graphics card; guests that an earlier version has started have none.
+    /// Whether the guest has a graphics card. Guests started by an earlier version have none.
     #[serde(default)]
     pub(super) screen: bool,
-    /// It has a NoCloud CD-ROM; guests that an earlier version has started have none.
+    /// Whether the guest has a NoCloud CD-ROM. Guests started by an earlier version have none.
     #[serde(default)]
     seed_cdrom: bool,
-    /// Its CPU model and optional devices; guests that an earlier version has started have the default.
+    /// The CPU model and optional devices. Guests started by an earlier version have the default.
     #[serde(default)]
     pub(super) profile: GuestProfile,
-    /// The file names of what its CD-ROM drives hold.
+    /// The file name of the medium in each CD-ROM drive.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     media: Vec<Option<String>>,
-    /// `None` from an earlier version, whose guests have the size of their specification.
+    /// `None` if the source runs an earlier version, whose guests always have the size in their
+    /// specification.
     #[serde(default)]
     topology: Option<Topology>,
-    /// It has a guest agent channel; guests that an earlier version has started have none.
+    /// Whether the guest has a guest agent channel. Guests started by an earlier version have none.
     #[serde(default)]
     pub(super) guest_agent: bool,
     /// Secondary NICs and the ports that they are plugged into.
@@ -76,7 +78,8 @@ impl Portrait {
 }
 
 impl Guise {
-    /// Reads what another host has drawn. It becomes part of a command line, so nothing but plain words is taken.
+    /// Parses the description sent by the source host. Its values become part of QEMU's command line, so only
+    /// letters, digits, `-` and `.` are accepted.
     pub(super) fn read(portrait: &Portrait) -> Result<Self, HypervisorError> {
         let invalid = |why: String| {
             HypervisorError::Invalid(format!("invalid machine description from the source node: {why}"))
@@ -100,7 +103,8 @@ impl Guise {
             .ok_or_else(|| HypervisorError::Invalid(format!("the guest does not have volume {id}")))
     }
 
-    /// The specification with the volumes that the guest has now: others are plugged in once it is here.
+    /// Returns `spec` restricted to the devices that the guest has now. Any others are hot-plugged after the
+    /// migration.
     pub(super) fn fitted(&self, spec: &MachineSpec) -> Result<MachineSpec, HypervisorError> {
         let known = |id: &DiskId| {
             spec.boot_volume
@@ -146,7 +150,7 @@ impl Guise {
 impl KvmMachine {
     pub(super) async fn draw(&mut self) -> Result<Portrait, HypervisorError> {
         self.expect_guest("be migrated").await?;
-        // The layers are listed and copied next, so they must stay as they are.
+        // The caller lists and copies the disk layers next, so they must not change.
         self.cancel_merges().await?;
         let board = self
             .ask("qom-get", json!({ "path": "/machine", "property": "type" }))
@@ -160,7 +164,7 @@ impl KvmMachine {
         }
         let mut disks = Vec::new();
         for id in seen.devices {
-            // Its port is fixed.
+            // The boot volume's port is fixed.
             if self.spec().boot_volume.as_ref().is_some_and(|boot| boot.id == id) {
                 continue;
             }
@@ -193,7 +197,7 @@ impl KvmMachine {
             .await?;
         let socket =
             listen(self.folder(), OUT).map_err(HypervisorError::io("listen on", self.folder().join(OUT)))?;
-        // A guest that writes faster than the network takes it is slowed down until it does not.
+        // Throttle a guest that dirties memory faster than the network can send it.
         self.set_capability("auto-converge", true).await?;
         let limits = json!({ "downtime-limit": LAST_STEP_MS, "max-bandwidth": BYTES_PER_S });
         self.ask("migrate-set-parameters", limits).await?;
@@ -205,7 +209,7 @@ impl KvmMachine {
         Ok(Box::new(stream))
     }
 
-    /// Lets a machine that was started for it wait for a guest.
+    /// Makes a machine that was started as a migration target listen for the incoming guest.
     pub(super) async fn listen_for_guest(
         &mut self,
         source: &Guise,
@@ -213,7 +217,7 @@ impl KvmMachine {
         if let Some(topology) = &source.topology {
             self.restore_topology(topology).await?;
         }
-        // Without it the disks would be opened for writing as soon as the guest has come.
+        // Without this, QEMU would open the disks for writing as soon as the guest has arrived.
         self.set_capability("late-block-activate", true).await?;
         self.ask("migrate-incoming", json!({ "uri": format!("unix:{IN}") }))
             .await?;
@@ -227,6 +231,8 @@ impl KvmMachine {
         self.ask("migrate-set-capabilities", on).await.map(drop)
     }
 
+    /// Queries the migration's progress. If QEMU has paused before the switchover, this also completes the
+    /// disk mirrors and lets it continue.
     pub(super) async fn how_far(&mut self) -> Result<Passage, HypervisorError> {
         let told = self.ask("query-migrate", json!({})).await?;
         if told["status"] == "pre-switchover"

@@ -1,8 +1,9 @@
-//! Mirrors of a running guest's disks: what each active layer holds goes into an empty layer on a copy of the same chain. That is
-//! on another host, over NBD, or on other storage of this one.
+//! Mirrors a running guest's disks. The contents of each active layer are copied into an empty layer on top
+//! of a copy of the same backing chain. The target is either on another host, reached over NBD, or on other
+//! storage of this host.
 //!
 //! ```text
-//!   mirror ──ready──> the memory is sent, and so is each write ──the guest is paused──> the last writes ──> the rest of the memory
+//!   mirror ──ready──> send memory and each new write ──guest paused──> send the last writes ──> send the remaining memory
 //! ```
 
 use std::io;
@@ -20,12 +21,12 @@ use crate::folders::timed_out;
 use crate::serial::{connect, listen};
 use crate::{ConsoleStream, DiskId, HypervisorError, VolumeDisk};
 
-/// Sockets in the machines' directories.
+/// The names of the NBD sockets in a machine's directory.
 const OUT: &str = "disk-out.sock";
 pub(super) const IN: &str = "disk-in.sock";
-/// Begins the name of a job, and of the node that it writes to.
+/// The prefix of a mirror job's ID, which is also the name of the block node that the job writes to.
 const MIRROR: &str = "mirror";
-/// How long the guest may be paused for its last writes.
+/// How long the guest may stay paused while its last writes are copied.
 const LAST_WRITES: Duration = Duration::from_secs(20);
 
 type Step<'a, T = ()> = BoxFuture<'a, Result<T, HypervisorError>>;
@@ -33,41 +34,43 @@ type Step<'a, T = ()> = BoxFuture<'a, Result<T, HypervisorError>>;
 /// The progress of all mirrors of a guest.
 #[derive(Debug, Clone, Copy)]
 pub struct MirrorProgress {
-    /// Bytes copied.
     pub sent_bytes: u64,
-    /// Bytes left.
     pub left_bytes: u64,
-    /// Each has caught up once.
+    /// Whether every mirror has caught up with the guest at least once.
     pub is_ready: bool,
 }
 
-/// The mirrors of a guest. A disk is named by its volume, or `None` for a root disk that is no volume.
+/// Controls the disk mirrors of a guest. A disk is identified by its volume ID, or by `None` for a root disk
+/// that is not a volume.
 pub trait Mirrors: Send {
-    /// Where [`Self::start`] connects, once for each disk. The owner relays each connection to one of the target's [`Self::inlets`].
-    ///
-    /// # Errors
-    /// When the socket cannot be created.
+    /// On the source: creates the socket that [`Self::start`] connects to, once for each disk. The owner
+    /// relays each connection to one of the streams that [`Self::inlets`] returns on the target.
     fn outlet(&self) -> io::Result<UnixListener>;
 
-    /// On a machine that waits for a guest: makes the disks writable, and opens as many connections.
+    /// On the target: exports the disks as writable over NBD, and opens one connection for each.
     fn inlets<'a>(&'a mut self, disks: &'a [Option<DiskId>]) -> Step<'a, Vec<Box<dyn ConsoleStream>>>;
 
-    /// The guest has arrived: nobody else writes to its disks.
+    /// On the target: stops the NBD server once the guest has arrived, so that nothing else can write to its
+    /// disks.
     fn close_inlets(&mut self) -> Step<'_>;
 
-    /// Starts to mirror disks to another host. Once they are ready, [`crate::Machine::send`] may follow, and completes them.
+    /// Starts mirroring disks to another host. Once the mirrors are ready, call [`crate::Machine::send`]; the
+    /// migration completes them.
     fn start<'a>(&'a mut self, disks: &'a [Option<DiskId>]) -> Step<'a>;
 
-    /// Fails if a mirror has failed.
+    /// Returns the combined progress, or an error if any mirror has failed.
     fn progress(&mut self) -> Step<'_, MirrorProgress>;
 
-    /// Starts to mirror a disk into a volume on this host. Nothing else may touch the disks until [`Self::end_move`].
+    /// Starts mirroring a disk into a volume on this host. Nothing else may touch the disks until
+    /// [`Self::end_move`].
     fn start_move<'a>(&'a mut self, from: &'a LayeredDisk, to: &'a VolumeDisk) -> Step<'a>;
 
-    /// Once the mirror is ready: makes both copies equal and durable, and holds the guest's requests to the disk.
+    /// Makes both copies identical and durable, and suspends the guest's I/O to the disk. Call it once the
+    /// mirror is ready.
     fn hold_move(&mut self) -> Step<'_>;
 
-    /// Lets the guest continue on the new copy or on the old one. Does nothing without a move, and may be repeated by a later owner.
+    /// Lets the guest continue on the new copy if `switch` is set, and on the old one otherwise. Does nothing
+    /// if no move is in progress, and a later owner may safely repeat it.
     fn end_move(&mut self, switch: bool) -> Step<'_>;
 }
 
@@ -102,7 +105,8 @@ impl Mirrors for KvmMachine {
     fn start<'a>(&'a mut self, disks: &'a [Option<DiskId>]) -> Step<'a> {
         Box::pin(async move {
             for (index, disk) in disks.iter().enumerate() {
-                // An older agent cleans up only the root disk's, by this name.
+                // The root disk's job has no index, because an older agent cleans up only a job of exactly
+                // that name.
                 let name = disk
                     .as_ref()
                     .map_or_else(|| MIRROR.to_owned(), |_| format!("{MIRROR}{index}"));
@@ -157,7 +161,7 @@ impl KvmMachine {
         self.ask("nbd-server-start", address).await.map(drop)
     }
 
-    /// The jobs that mirror to another host.
+    /// Returns the jobs that mirror to another host.
     pub(super) async fn mirror_jobs(&mut self) -> Result<Vec<Value>, HypervisorError> {
         let jobs = self.ask("query-jobs", json!({})).await?;
         let is_mirror = |job: &&Value| job["id"].as_str().is_some_and(|id| id.starts_with(MIRROR));
@@ -185,16 +189,19 @@ impl KvmMachine {
         Ok(())
     }
 
-    /// With the guest paused: the migration continues only if all copies are equal and synced.
+    /// Completes the mirrors while the guest is paused. The migration continues only if every copy is
+    /// identical and synced.
     pub(super) async fn finish_mirrors(&mut self) -> Result<(), HypervisorError> {
         let jobs = self.mirror_jobs().await?;
         let names: Vec<&str> = jobs.iter().filter_map(|job| job["id"].as_str()).collect();
-        // QEMU still reports the pause for a moment after it was told to continue.
+        // QEMU still reports `pre-switchover` for a moment after `migrate-continue`. The jobs are gone by
+        // then.
         if names.is_empty() {
             return Ok(());
         }
         for name in &names {
-            // For a mirror that is ready, this copies the rest and leaves the guest on its own disk. For any other it fails.
+            // Cancelling a ready mirror copies the remaining data and leaves the guest on its source disk. A
+            // mirror that is not ready fails instead.
             self.ask("block-job-cancel", json!({ "device": name })).await?;
         }
         let done = async {

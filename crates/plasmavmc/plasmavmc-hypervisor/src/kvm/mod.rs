@@ -1,8 +1,9 @@
-//! QEMU (q35 or microvm), accelerated by KVM or translated by TCG.
+//! The QEMU backend (machine type q35 or microvm), accelerated by KVM or emulated by TCG.
 //!
-//! Each machine has one folder: the intent, the overlay, the sockets, the console's log. QEMU is started
-//! confined (`sandbox`) and in a session of its own, with no pipe to its parent, so it survives the end of
-//! whoever started it. (Its own `-daemonize` cannot be used: it forks after the sandbox is up.)
+//! Each machine has one directory, which holds its intent record, overlay, sockets and console log. QEMU is
+//! started confined (see `sandbox`), in its own session and with no pipe to its parent, so it outlives the
+//! process that started it. QEMU's `-daemonize` cannot be used for this, because it forks after the sandbox
+//! is active.
 
 mod activation;
 mod address_space;
@@ -60,17 +61,17 @@ pub use settings::{Confinement, Settings};
 
 const MICROVM: &str = "microvm";
 const PROGRAM: &str = "qemu-system-x86_64";
-/// Where RHEL and its rebuilds keep QEMU.
+/// The path of QEMU on RHEL and its rebuilds.
 const RHEL_PROGRAM: &str = "/usr/libexec/qemu-kvm";
 
-/// The QEMU to run, unless the settings name one.
+/// Returns the QEMU binary to run if the settings name none.
 fn default_program() -> &'static str {
     [PROGRAM, RHEL_PROGRAM]
         .into_iter()
         .find(|program| sandbox::find_program(program).is_ok())
         .unwrap_or(PROGRAM)
 }
-/// Its own messages, for the case that it does not come up.
+/// The file that receives QEMU's stderr, which explains a failed start.
 const ERRORS: &str = "qemu.log";
 
 /// The QEMU backend.
@@ -78,29 +79,30 @@ const ERRORS: &str = "qemu.log";
 pub struct KvmBackend {
     folders: Folders,
     accelerator: Accelerator,
-    /// Where and with what a failed KVM probe is repeated.
+    /// The settings for retrying a failed KVM probe. `None` unless the accelerator is chosen automatically.
     retry_probe: Option<Host>,
-    /// Replaces `accelerator` once that has succeeded.
+    /// Overrides `accelerator` once a retried KVM probe has succeeded.
     recovered: OnceLock<Accelerator>,
     host: HostProbe,
     devices: Mutex<Vec<HostDevice>>,
-    /// Its machines are microvms with this kernel.
+    /// If set, this backend runs microvms that boot this kernel.
     microvm: Option<Boot>,
 }
 
 impl KvmBackend {
-    /// Uses `root` for the machines' folders; makes it, for its owner only, if it is missing.
+    /// Creates a backend that keeps its machine directories under `root`. If `root` is missing, it is created
+    /// with owner-only permissions.
     ///
     /// # Errors
-    /// When the folder cannot be made or resolved.
+    /// Fails if `root` cannot be created or resolved.
     pub fn new(root: &Path, accelerator: Accelerator) -> Result<Self, HypervisorError> {
         Self::with_settings(root, accelerator, Settings::default())
     }
 
-    /// As [`KvmBackend::new`], with the operator's settings.
+    /// Like [`KvmBackend::new`], but with the operator's settings.
     ///
     /// # Errors
-    /// As [`KvmBackend::new`], and for settings that name an unknown feature.
+    /// Also fails if the settings name an unknown feature.
     pub fn with_settings(
         root: &Path,
         accelerator: Accelerator,
@@ -117,10 +119,11 @@ impl KvmBackend {
         })
     }
 
-    /// The backend `microvm`: QEMU's smallest machine type, without a screen or hot-plug, started with a kernel of the host.
+    /// Creates the `microvm` backend. It uses QEMU's smallest machine type, has no screen or hot-plug, and
+    /// boots a kernel from the host.
     ///
     /// # Errors
-    /// As [`KvmBackend::new`], and when a file of `boot` cannot be opened.
+    /// Same as [`KvmBackend::new`]. Also fails if a file named in `boot` cannot be opened.
     pub fn microvm(root: &Path, accelerator: Accelerator, boot: Boot) -> Result<Self, HypervisorError> {
         Self::new(root, accelerator)?.into_microvm(boot)
     }
@@ -131,7 +134,7 @@ impl KvmBackend {
         Ok(self)
     }
 
-    /// Probes the host now, so that the node can report it before a guest starts.
+    /// Probes the host immediately, so that the node can report its capabilities before any guest starts.
     pub(crate) async fn probed(mut self, host: &Host) -> Self {
         self.retry_probe = (host.accelerator == Preference::Auto).then(|| host.clone());
         self.probe_host().await;
@@ -160,7 +163,7 @@ impl KvmBackend {
         self.probe_host().await;
     }
 
-    /// Folder of a machine. Callers may keep files of their own in it; `delete` removes them too.
+    /// Returns a machine's directory. Callers may keep their own files in it; `delete` removes those too.
     #[must_use]
     pub fn folder(&self, id: &MachineId) -> PathBuf {
         self.folders.of(id)
@@ -203,6 +206,7 @@ impl KvmBackend {
         qemu.add_passthrough(&devices)?;
         let mut intent = Intent::new(spec.clone(), accelerator.as_str(), host_boot_id());
         intent.profile = qemu.profile.clone();
+        // Persist the intent before spawning QEMU, so that the process can be found if the owner crashes.
         intent.write(folder)?;
         let launched = spawn(&sandbox, &self.host.settings.program, qemu, &mut intent).await;
         if launched.is_err() {
@@ -290,7 +294,7 @@ async fn spawn(
     }
     let folder = qemu.folder;
     let errors = folder.join(ERRORS);
-    // User-mode networking opens its forwarded ports itself, and takes no descriptors for them.
+    // User-mode networking binds its forwarded ports itself and cannot be given descriptors for them.
     let binds_low_ports = match qemu.spec.nic.as_ref().map(|nic| &nic.backend) {
         Some(crate::NetBackend::User { forwards, .. }) => {
             forwards.iter().any(|forward| forward.host.port() < 1024)
@@ -304,14 +308,15 @@ async fn spawn(
     };
     let command = sandbox.command_inheriting(program, &qemu.args, &qemu.grants, &errors, inherited)?;
     launch(command, PROGRAM, (folder, &errors), intent, async |intent| {
-        // QEMU opens its monitor last but one.
+        // The monitor socket is one of the last things that QEMU opens during startup.
         wait_for_socket(&crate::serial::socket_path(folder, MONITOR)).await?;
         KvmMachine::connect(folder.to_owned(), intent).await
     })
     .await
 }
 
-/// A QEMU of ours names its folder by its pid file.
+/// Returns the machine directory of a QEMU process that this backend started, which is the directory of its
+/// `-pidfile`.
 pub(crate) fn claimed_folder(pid: u32) -> Option<PathBuf> {
     let args = process::arguments(pid);
     let at = args.iter().position(|a| a == "-pidfile")?;

@@ -28,7 +28,8 @@ pub(super) fn netdev_id(id: NicId) -> String {
     format!("net{}", id.index)
 }
 
-/// The port that a NIC takes if it is free. Guests name interfaces after their port, so it depends only on the index.
+/// Returns the port that a NIC uses if it is free. Guests name interfaces after their port, so the choice
+/// depends only on the index.
 pub(super) fn preferred_port(id: NicId) -> String {
     format!("rp{}", ROOT_PORTS.saturating_sub(id.index.into()))
 }
@@ -37,6 +38,7 @@ pub(super) fn no_free_port() -> HypervisorError {
     HypervisorError::Invalid("the guest has no free port for another NIC".to_owned())
 }
 
+/// Returns the `device_add` arguments for a NIC.
 pub(super) fn device(nic: &SecondaryNic, port: &str, emulated: Option<&str>) -> Value {
     json!({
         "driver": emulated.unwrap_or("virtio-net-pci"),
@@ -50,7 +52,7 @@ impl KvmMachine {
         Ok(devices.iter().filter_map(|device| nic_of(device)).collect())
     }
 
-    /// The NICs with their ports.
+    /// Returns each secondary NIC with its port.
     pub(super) async fn nic_ports(&mut self) -> Result<Vec<(NicId, String)>, HypervisorError> {
         let mut ports = Vec::new();
         for id in self.plugged_nics().await? {
@@ -82,7 +84,7 @@ impl KvmMachine {
         }
         let port = self.port_for(nic.id).await?;
         let netdev = json!({ "id": netdev_id(nic.id) });
-        // It exists only if an earlier attempt was cut off.
+        // The netdev exists only if an earlier attempt was interrupted, so this normally fails.
         let _ = self.ask("netdev_del", netdev.clone()).await;
         let queues =
             tap::open_queues(&nic.tap, 1).map_err(HypervisorError::io("open the tap device", &nic.tap))?;
@@ -101,14 +103,14 @@ impl KvmMachine {
         self.ask("netdev_add", backend).await?;
         let added = self.ask("device_add", device(nic, &port, emulated)).await;
         if added.is_err() {
-            // The first error is the one that matters.
+            // Ignore a failure of the cleanup, and report the `device_add` error.
             let _ = self.ask("netdev_del", netdev).await;
         }
         added.map(drop)
     }
 
     pub(super) async fn remove_nic(&mut self, id: NicId) -> Result<(), HypervisorError> {
-        // The link goes down first, whatever the guest does about the request below.
+        // Remove the backend first, so that the link goes down even if the guest ignores the unplug request.
         match self.ask("netdev_del", json!({ "id": netdev_id(id) })).await {
             Err(HypervisorError::Monitor(why)) if why.contains("not found") => {}
             closed => drop(closed?),

@@ -1,6 +1,7 @@
 //! The hot-plug ports of a QEMU guest, which its volumes and secondary NICs share.
 //!
-//! They are read from QEMU's object tree. `query-pci` sees nothing behind a port until the firmware has numbered its bus.
+//! The ports are read from QEMU's object tree, because `query-pci` shows nothing behind a port until the
+//! firmware has numbered its bus.
 
 use serde_json::json;
 
@@ -10,7 +11,7 @@ use crate::HypervisorError;
 
 const DEVICES: &str = "/machine/peripheral";
 
-/// The names of all ports, lowest first.
+/// Returns the names of all ports in ascending order.
 pub(super) fn all() -> impl DoubleEndedIterator<Item = String> {
     (0..ROOT_PORTS).map(|port| format!("rp{port}"))
 }
@@ -24,12 +25,12 @@ impl KvmMachine {
             .collect())
     }
 
-    /// The ids of all devices that have one.
+    /// Returns the IDs of all devices that have one.
     pub(super) async fn device_ids(&mut self) -> Result<Vec<String>, HypervisorError> {
         self.object_names(DEVICES).await
     }
 
-    /// The bus that a device is plugged into.
+    /// Returns the bus that a device is plugged into.
     pub(super) async fn port_of_device(&mut self, id: &str) -> Result<String, HypervisorError> {
         let property = json!({ "path": format!("{DEVICES}/{id}"), "property": "parent_bus" });
         let bus = self.ask("qom-get", property).await?;
@@ -38,7 +39,7 @@ impl KvmMachine {
             .ok_or_else(|| HypervisorError::Monitor(format!("the device `{id}` is on no bus")))
     }
 
-    /// The first of these ports that has no device.
+    /// Returns the first of these ports that has no device.
     pub(super) async fn first_free_port(
         &mut self,
         ports: Vec<String>,

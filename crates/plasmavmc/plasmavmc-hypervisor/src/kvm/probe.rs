@@ -1,8 +1,8 @@
-//! Which accelerator guests get, decided by trying.
+//! Chooses the guests' accelerator by testing whether KVM works.
 //!
-//! On nested hosts `/dev/kvm` may open, and hand-made toy guests may run, while every ordinary kernel
-//! hangs. So `auto` boots a real kernel once per boot of the host, with a deadline, and remembers.
-//! A failure may be bad luck on a host that is busy booting, so it is tried again with back-off ([`retry`]).
+//! On a nested host, `/dev/kvm` may open and trivial guests may run even though every real kernel hangs. So
+//! `auto` boots a real kernel with a deadline, once per boot of the host, and caches the result. A probe can
+//! also fail just because the host is busy booting, so a failed probe is retried with back-off ([`retry`]).
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -16,38 +16,39 @@ use tokio::process::Command;
 use crate::intent::write_durably;
 use crate::{HypervisorError, host_boot_id};
 
-/// What the tiny image prints on its serial console as its first act.
+/// The first line that the tiny image prints on its serial console.
 pub const MARKER: &str = "hearth-tiny: kernel is up";
-/// How long a kernel may take to that point. A working KVM needs about a second.
+/// How long the kernel may take to print [`MARKER`]. With a working KVM it takes about a second.
 const DEADLINE: Duration = Duration::from_secs(12);
-/// How long another process may take to reach its verdict before this one looks for itself.
+/// How long to wait for another process's probe before probing anyway.
 const LOCK_LIMIT: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(50);
-/// The pause after the first failure. It doubles with each further one, because a KVM that hangs costs a core for [`DEADLINE`].
+/// The delay after the first failure. It doubles with each further failure, because a hanging probe occupies
+/// a core for [`DEADLINE`].
 const FIRST_RETRY: Duration = Duration::from_secs(5 * 60);
 const MAX_RETRY: Duration = Duration::from_secs(6 * 3600);
 const VERDICT: &str = "kvm-verdict.json";
 
-/// What the operator wants.
+/// The accelerator that the operator has configured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Preference {
-    /// KVM where it proves itself, else TCG.
+    /// KVM if the probe succeeds, and TCG otherwise.
     #[default]
     Auto,
-    /// KVM, untested.
+    /// Always KVM, without a probe.
     Kvm,
-    /// TCG.
+    /// Always TCG.
     Tcg,
 }
 
-/// What guests run on.
+/// The accelerator that guests run on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum AcceleratorKind {
     /// Hardware virtualisation.
     Kvm,
-    /// QEMU's translator: any host, about a tenth of the speed.
+    /// QEMU's emulator. It runs on any host, at about a tenth of the speed.
     Tcg,
 }
 
@@ -62,27 +63,26 @@ impl AcceleratorKind {
     }
 }
 
-/// The decision, with its reason for people.
+/// The chosen accelerator, with a human-readable reason.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Accelerator {
-    /// Which.
     pub kind: AcceleratorKind,
-    /// Why.
     pub reason: String,
 }
 
+/// The cached result of a KVM probe.
 #[derive(Debug, Serialize, Deserialize)]
 struct Verdict {
     format: u32,
     boot_id: String,
     accelerator: Accelerator,
-    /// Probes that failed before this one, in this boot of the host.
+    /// The number of probes that failed before this one, since the host booted.
     #[serde(default)]
     retries: u32,
 }
 
 impl Verdict {
-    /// Whether it is a failure that is old enough to be tried again.
+    /// Whether this is a failure that is old enough to be retried.
     fn is_due(&self, age: Duration) -> bool {
         let pause = FIRST_RETRY.saturating_mul(2_u32.saturating_pow(self.retries));
         self.accelerator.kind == AcceleratorKind::Tcg && age >= pause.min(MAX_RETRY)
@@ -96,13 +96,14 @@ fn tcg(reason: impl Into<String>) -> Accelerator {
     }
 }
 
-/// Decides. With [`Preference::Auto`] the verdict is kept in `memory` (a folder) for this boot of the
-/// host; several processes that share the folder try only once between them.
+/// Chooses the accelerator. With [`Preference::Auto`], the probe's result is cached in a directory until the
+/// host reboots, and processes that share the directory probe only once between them.
 ///
-/// `image` is the qcow2 file of the tiny image, whose kernel is tried.
+/// `image` is the qcow2 file of the tiny image, whose kernel the probe boots.
 ///
 /// # Errors
-/// With [`Preference::Kvm`] when `/dev/kvm` cannot be opened: a wish is never silently replaced.
+/// With [`Preference::Kvm`], fails if `/dev/kvm` cannot be opened. An explicit choice is never silently
+/// overridden.
 pub async fn decide(
     preference: Preference,
     image: Option<&Path>,
@@ -127,13 +128,13 @@ async fn remembered_or_tried(image: Option<&Path>, memory: &Path) -> Result<Acce
         return Ok(known.accelerator);
     }
     let Some(image) = image.filter(|i| i.is_file()) else {
-        // Not remembered: with an image the next start decides better.
+        // This guess is not cached, so that a later start with an image can run a real probe.
         return Ok(unprobed(&fs::read_to_string("/proc/cpuinfo").unwrap_or_default()));
     };
     probe_when_due(image, memory).await
 }
 
-/// Without an image to probe with, KVM is trusted on physical hardware: only nested hosts are known to hang.
+/// Chooses without a probe. KVM is trusted on physical hardware, because only nested hosts are known to hang.
 fn unprobed(cpuinfo: &str) -> Accelerator {
     let flags = cpuinfo.lines().find(|line| line.starts_with("flags"));
     if flags.is_some_and(|flags| !flags.split_whitespace().any(|flag| flag == "hypervisor")) {
@@ -145,7 +146,8 @@ fn unprobed(cpuinfo: &str) -> Accelerator {
     tcg("/dev/kvm exists, but no image is configured to probe it with (`probe_image`)")
 }
 
-/// For [`Preference::Auto`] on a host that runs TCG: KVM, if it works now. Cheap unless a probe is due.
+/// Returns the KVM accelerator if it works now, for a host on which [`Preference::Auto`] fell back to TCG.
+/// The call is cheap unless a new probe is due.
 pub async fn retry(image: Option<&Path>, memory: &Path) -> Option<Accelerator> {
     File::options().read(true).write(true).open("/dev/kvm").ok()?;
     fs::create_dir_all(memory).ok()?;
@@ -186,13 +188,15 @@ async fn probe_when_due(image: &Path, memory: &Path) -> Result<Accelerator, Hype
     Ok(accelerator)
 }
 
+/// Reads the cached result, if it is from the host's current boot.
 fn recall(memory: &Path) -> Option<Verdict> {
     let verdict: Verdict = serde_json::from_slice(&fs::read(memory.join(VERDICT)).ok()?).ok()?;
     let boot_id = host_boot_id();
     (verdict.format == 1 && !boot_id.is_empty() && verdict.boot_id == boot_id).then_some(verdict)
 }
 
-/// The lock is a courtesy: whoever waited too long goes on without it.
+/// Waits for the lock that keeps several processes from probing at once. It only avoids duplicate work, so
+/// after a timeout the caller continues without it.
 async fn wait_for_lock(memory: &Path) -> Option<Flock<File>> {
     let path: PathBuf = memory.join("kvm-verdict.lock");
     let started = Instant::now();
@@ -211,7 +215,7 @@ async fn wait_for_lock(memory: &Path) -> Option<Flock<File>> {
     None
 }
 
-/// Boots the image under KVM, writing nothing to it, and looks for the marker on its console.
+/// Boots the image read-only under KVM, and waits for the marker on its console.
 async fn try_kvm(image: &Path, memory: &Path) -> Result<Accelerator, HypervisorError> {
     let serial = memory.join(format!("kvm-try-{}.log", std::process::id()));
     let errors = serial.with_extension("err");
@@ -286,14 +290,15 @@ async fn try_kvm(image: &Path, memory: &Path) -> Result<Accelerator, HypervisorE
         }
         tokio::time::sleep(POLL).await;
     };
-    // It may have ended by itself; either way it is reaped here.
+    // QEMU may have exited already. Either way, this reaps it.
     let _ = child.kill().await;
     let _ = fs::remove_file(&serial);
     let _ = fs::remove_file(&errors);
     Ok(accelerator)
 }
 
-/// A probe that hangs burns a core, so it must not outlive an agent that is killed.
+/// Returns a command whose process is killed when its parent dies. A hanging probe occupies a core, so it
+/// must not outlive a killed agent.
 #[expect(unsafe_code, reason = "a hook between fork and exec")]
 fn dying_with_parent(program: &str) -> Command {
     let mut command = Command::new(program);

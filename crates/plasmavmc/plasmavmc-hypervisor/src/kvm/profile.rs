@@ -1,7 +1,8 @@
-//! The choices that are made when a QEMU process starts, from the VM's wishes and the host's features.
+//! The options that are chosen when a QEMU process starts, based on the VM's specification and the host's
+//! features.
 //!
-//! They are recorded with the process and sent to the target of a migration. The default is what builds before the profile
-//! did, so their guests are described by it.
+//! They are stored in the intent record and sent to the target of a migration. The default values describe
+//! guests started by builds that predate the profile.
 
 use std::fs::File;
 use std::os::unix::fs::OpenOptionsExt;
@@ -15,14 +16,15 @@ use super::host::{self, cpu_model};
 use super::sandbox::Cgroup;
 use crate::{Firmware, HostInfo, HypervisorError, MachineSpec};
 
-/// The id of the thread that serves all virtio disks of a guest.
+/// The ID of the I/O thread that serves all virtio disks of a guest.
 pub(super) const IOTHREAD: &str = "io0";
 /// More queue pairs cost memory and interrupts, and gain little.
 const MAX_NET_QUEUES: u32 = 8;
-/// The limit of memory times vCPUs for [`needs_padding`]. The slower path blocks QEMU's monitor in proportion to that.
+/// The largest product of memory and vCPUs for which [`needs_padding`] applies. QEMU's slower path blocks its
+/// monitor in proportion to that product.
 const MAX_PADDED_VCPU_MIB: u64 = 4096;
 
-/// What a guest can see. The target of a migration must reproduce it exactly.
+/// The options that are visible to the guest. The target of a migration must reproduce them exactly.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct GuestProfile {
@@ -31,19 +33,21 @@ pub(crate) struct GuestProfile {
     pub(super) balloon: bool,
     pub(super) watchdog: bool,
     pub(super) pvpanic: bool,
-    /// Queue pairs of the network card; 0 and 1 both mean no multiqueue.
+    /// The number of queue pairs of the network card; 0 and 1 both mean no multiqueue.
     pub(super) net_queues: u32,
-    /// Visible too: QEMU's own backend offers virtio features that the kernel's may lack.
+    /// This is guest-visible, because QEMU's own backend offers virtio features that the kernel's backend may
+    /// lack.
     pub(super) vhost_net: bool,
-    /// Its memory is 8 KiB larger than specified; see [`needs_padding`].
+    /// Whether the guest's memory is 8 KiB larger than specified; see [`needs_padding`].
     pub(super) padded_memory: bool,
-    /// The limit of its physical address bits under KVM. Without one, `host` has the host's and other models have 40.
+    /// The limit on the guest's physical address bits under KVM. Without a limit, the model `host` has as
+    /// many as the host, and other models have 40.
     pub(super) address_bits: Option<u32>,
-    /// It started where Windows guests get no Hyper-V enlightenments.
+    /// Whether the guest was started on a host that gives Windows guests no Hyper-V enlightenments.
     pub(super) no_hyper_v: bool,
 }
 
-/// How a QEMU process was started.
+/// The options that a QEMU process was started with.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Profile {
@@ -52,24 +56,25 @@ pub(crate) struct Profile {
     pub(super) direct_io: bool,
     pub(super) confined: bool,
     pub(super) cgroup: Option<Cgroup>,
-    /// Its frozen layers were opened with small caches, which older releases did not do.
+    /// Whether frozen layers were opened with small caches. Older releases did not do that.
     pub(super) bounded_caches: bool,
 }
 
-/// Whether a guest's memory must have an odd size to survive a live migration.
+/// Whether a guest's memory size must be padded for the guest to survive a live migration.
 ///
 /// Before 9.0, QEMU clears the dirty bits of a memory block whose size is a multiple of 256 KiB without resetting the emulator's
 /// TLBs, and so misses later writes to those pages (`cpu_physical_memory_sync_dirty_bitmap`). The guest arrives with some stale
 /// pages, and loses a device or crashes. Any other size takes a slower path that is correct.
 ///
-/// Only guests with a BIOS get it: OVMF with Secure Boot crashes on such a size.
+/// Only BIOS guests are padded, because OVMF with Secure Boot crashes with such a size.
 fn needs_padding(spec: &MachineSpec, host: &HostInfo) -> bool {
     let is_small = spec.memory_mib.saturating_mul(spec.vcpus.into()) <= MAX_PADDED_VCPU_MIB;
     let is_affected = !host.has(host::KVM) && !host::is_qemu_9_or_later(&host.qemu_version);
     is_affected && is_small && spec.hardware.firmware == Firmware::Bios
 }
 
-/// A guest cannot migrate to a host with fewer address bits, so one with a portable CPU model gets no more than it needs.
+/// Returns the guest's address bits under KVM. A guest cannot migrate to a host with fewer bits, so a guest
+/// with a portable CPU model gets no more than it needs.
 fn address_bits(spec: &MachineSpec, host: &HostInfo) -> Option<u32> {
     let most = host.address_bits.filter(|_| host.has(host::KVM))?;
     let model = spec.platform.cpu_model.as_deref().unwrap_or(cpu_model::HOST);
@@ -78,7 +83,8 @@ fn address_bits(spec: &MachineSpec, host: &HostInfo) -> Option<u32> {
 }
 
 impl GuestProfile {
-    /// For a q35 guest that boots. `pinned` is the machine type of its last start on this host.
+    /// Returns the profile for booting a q35 guest. `pinned` is the machine type of its last start on this
+    /// host.
     pub(super) fn for_boot(spec: &MachineSpec, pinned: Option<String>, host: &HostInfo) -> Self {
         let machine_type = spec.platform.machine_type.clone().or(pinned);
         let queues = if host.has(host::MULTIQUEUE) { spec.vcpus } else { 1 };
@@ -105,7 +111,8 @@ impl GuestProfile {
         }
     }
 
-    /// Only names that QEMU itself has listed reach the command line.
+    /// Checks that the host can run this profile. This also ensures that only names listed by QEMU itself
+    /// reach the command line.
     fn check(&self, host: &HostInfo) -> Result<(), HypervisorError> {
         let unsupported = |what| {
             Err(HypervisorError::Unsupported {
@@ -137,7 +144,7 @@ impl GuestProfile {
 }
 
 impl Profile {
-    /// Adds the host's side to `guest`, if the host can run it.
+    /// Combines `guest` with the host-side options. Fails if the host cannot run the guest.
     pub(super) fn new(mut guest: GuestProfile, host: &HostInfo) -> Result<Self, HypervisorError> {
         guest.check(host)?;
         guest.vhost_net &= host.has(host::VHOST_NET);

@@ -1,8 +1,10 @@
-//! A thin client of QEMU's monitor protocol: greeting, capabilities, commands with ids, events.
+//! A thin client for QEMU's monitor protocol (QMP): the greeting, capability negotiation, commands with IDs,
+//! and events.
 //!
-//! Unknown events and unknown members are ignored, so that it talks to old and new QEMUs alike.
-//! It has one owner and no task of its own: events that arrive while an answer is awaited are kept
-//! (at most [`MAX_EVENTS`], the oldest go first: every event only says "look again").
+//! Unknown events and members are ignored, so the client works with old and new QEMU versions alike. A
+//! connection has one owner and no background task. Events that arrive while a response is awaited are
+//! queued. Beyond [`MAX_EVENTS`] the oldest are dropped, which is safe because an event only prompts the
+//! owner to query the state again.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -18,16 +20,16 @@ use tokio::time::timeout;
 
 use crate::HypervisorError;
 
-/// Events kept while nobody reads them.
+/// The maximum number of unread events.
 const MAX_EVENTS: usize = 64;
-/// Longest line accepted; the list of block nodes is megabytes long when many disks have many layers.
+/// The longest accepted line. The list of block nodes is megabytes long when many disks have many layers.
 const MAX_LINE: usize = 32 << 20;
 
 /// A connection to a monitor.
 #[derive(Debug)]
 pub(crate) struct Qmp {
     stream: BufReader<UnixStream>,
-    /// Bytes of a line that has not ended yet. Kept here so that a dropped read loses nothing.
+    /// The bytes of an incomplete line. They are stored here so that a cancelled read loses nothing.
     partial: Vec<u8>,
     events: VecDeque<String>,
     next_id: u64,
@@ -39,7 +41,7 @@ fn monitor(what: impl Into<String>) -> HypervisorError {
 }
 
 impl Qmp {
-    /// Takes over a fresh connection: reads the greeting, leaves negotiation mode.
+    /// Performs the handshake on a new connection: reads the greeting and leaves negotiation mode.
     pub(crate) async fn negotiate(stream: UnixStream, limit: Duration) -> Result<Self, HypervisorError> {
         let mut qmp = Self {
             stream: BufReader::new(stream),
@@ -86,7 +88,7 @@ impl Qmp {
                 } else if message.get("id").and_then(Value::as_u64) == Some(id) {
                     return answer(command, &message);
                 }
-                // Else an answer to a command whose deadline had passed: nobody waits for it.
+                // Otherwise this is a late response to a command that timed out, and it is discarded.
             }
         };
         timeout(limit, exchange)
@@ -94,7 +96,8 @@ impl Qmp {
             .map_err(|_| timed_out("a monitor command", limit))?
     }
 
-    /// Sends a file descriptor for the next `getfd`. It travels with a space, which the monitor's parser skips.
+    /// Sends a file descriptor for the next `getfd`. It is attached to a space character, which the monitor's
+    /// parser skips.
     pub(crate) async fn send_file(&mut self, file: &File, limit: Duration) -> Result<(), HypervisorError> {
         let stream = self.stream.get_ref();
         let sent = stream.async_io(Interest::WRITABLE, || {
@@ -116,7 +119,8 @@ impl Qmp {
             .map_err(|error| monitor(format!("send a file descriptor: {error}")))
     }
 
-    /// Name of the next event. `None`: the connection is closed. Safe to drop and call again.
+    /// Returns the name of the next event, or `None` once the connection is closed. This method is
+    /// cancel-safe.
     pub(crate) async fn next_event(&mut self) -> Option<String> {
         loop {
             if let Some(event) = self.events.pop_front() {
@@ -135,7 +139,7 @@ impl Qmp {
         }
     }
 
-    /// Whether the other side has hung up.
+    /// Whether the connection has been closed or has failed.
     pub(crate) fn is_closed(&self) -> bool {
         self.closed
     }
@@ -205,7 +209,7 @@ mod tests {
     const LIMIT: Duration = Duration::from_secs(2);
     const GREETING: &[u8] = b"{\"QMP\":{\"version\":{},\"capabilities\":[]}}\r\n";
 
-    /// A monitor that says `script` in answer to each line it gets.
+    /// Connects to a fake monitor that responds to each command with the next entry of `script`.
     async fn with_script(script: Vec<&'static str>) -> Qmp {
         let (ours, theirs) = UnixStream::pair().unwrap();
         let server = async move {
@@ -226,7 +230,7 @@ mod tests {
             let mut rest = Vec::new();
             let _ = stream.read_to_end(&mut rest).await;
         });
-        set.detach_all(); // ends with its socket
+        set.detach_all(); // The task ends when its socket closes.
         Qmp::negotiate(ours, LIMIT).await.unwrap()
     }
 

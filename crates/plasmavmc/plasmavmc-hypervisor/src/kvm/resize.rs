@@ -10,10 +10,10 @@ use super::machine::KvmMachine;
 use crate::{HotplugLimits, HypervisorError, MachineSize, MachineSpec};
 
 pub(super) const MEMORY_SLOTS: usize = 16;
-/// Linux takes memory in blocks of this size and ignores a module that does not fill them.
+/// Linux adds memory in blocks of this size, and ignores a module that does not fill them.
 const MEMORY_BLOCK_MIB: u64 = 128;
 
-/// How a guest came to its size.
+/// A guest's size at boot and the resources that were hot-plugged since.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Topology {
     boot_vcpus: u32,
@@ -34,7 +34,8 @@ impl Topology {
         }
     }
 
-    /// Makes `spec` that of the machine as it was started.
+    /// Sets `spec` to the vCPUs, memory and limits that the machine booted with, and to the root disk's
+    /// current size.
     pub(super) fn apply_to(&self, spec: &mut MachineSpec) {
         spec.vcpus = self.boot_vcpus;
         spec.memory_mib = self.boot_memory_mib;
@@ -44,7 +45,8 @@ impl Topology {
         }
     }
 
-    /// The size of the module that brings the memory to `memory_mib`, if one can.
+    /// Returns the size of the module that would bring the memory to `memory_mib`, or `None` if no such
+    /// module can be added.
     fn module_for(&self, memory_mib: u64) -> Option<u64> {
         let more = memory_mib.saturating_sub(self.size().memory_mib);
         let fits = memory_mib <= self.limits.max_memory_mib && self.modules_mib.len() < MEMORY_SLOTS;
@@ -75,7 +77,8 @@ impl KvmMachine {
         })
     }
 
-    /// Adds what `wanted` has more of, as far as the limits allow. One failure does not hold up the other changes.
+    /// Grows the guest to the requested size, as far as the limits allow. A failure to add one resource does
+    /// not prevent the others.
     pub(super) async fn grow_to(&mut self, wanted: MachineSize) -> Result<(), HypervisorError> {
         let now = self.topology().await?;
         let mut outcome = Ok(());
@@ -101,7 +104,7 @@ impl KvmMachine {
         outcome
     }
 
-    /// Gives a machine that waits for a guest the devices that were added to the source.
+    /// Gives a migration target the devices that were hot-plugged into the source.
     pub(super) async fn restore_topology(&mut self, source: &Topology) -> Result<(), HypervisorError> {
         self.set_limits(source.vcpus, source.size().memory_mib).await?;
         if source.vcpus > source.boot_vcpus {
@@ -115,7 +118,7 @@ impl KvmMachine {
 
     async fn grow_root(&mut self, size_bytes: u64) -> Result<(), HypervisorError> {
         self.cancel_merges().await?;
-        // The size of an image need not be a whole number of sectors.
+        // Round up, because the requested size need not be a whole number of sectors.
         let size = size_bytes.next_multiple_of(512);
         let resize = json!({ "node-name": self.active_name(None).await?, "size": size });
         self.ask("block_resize", resize).await.map(drop)
@@ -136,10 +139,11 @@ impl KvmMachine {
         Ok(())
     }
 
-    /// QEMU gives modules the lowest free addresses, so the same sizes in the same order get the same addresses.
+    /// Hot-plugs a memory module. QEMU gives modules the lowest free addresses, so adding the same sizes in
+    /// the same order on a migration target reproduces the same addresses.
     async fn add_memory(&mut self, slot: usize, size_mib: u64) -> Result<(), HypervisorError> {
         let backend = format!("mem{slot}");
-        // It exists only if an earlier attempt was cut off.
+        // The backend exists only if an earlier attempt was interrupted, so this normally fails.
         let _ = self.ask("object-del", json!({ "id": backend })).await;
         let object = json!({ "qom-type": "memory-backend-ram", "id": backend, "size": size_mib << 20 });
         self.ask("object-add", object).await?;

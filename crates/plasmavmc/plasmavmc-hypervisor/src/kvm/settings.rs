@@ -1,4 +1,4 @@
-//! The table `[agent.hypervisors.kvm]`.
+//! The configuration table `[agent.hypervisors.kvm]`.
 
 use std::num::NonZeroU64;
 use std::path::PathBuf;
@@ -9,16 +9,16 @@ use serde::Deserialize;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Confinement {
-    /// Where the agent has the privileges for it.
+    /// QEMU is confined if the agent has the privileges for it.
     #[default]
     Auto,
-    /// No guest starts without it.
+    /// A guest does not start unless QEMU can be confined.
     Required,
     /// QEMU runs as the agent's user.
     Off,
 }
 
-/// The operator's settings for QEMU. They apply to guests that start afterwards.
+/// The operator's settings for QEMU. Changes apply only to guests that start afterwards.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Settings {
@@ -28,9 +28,10 @@ pub struct Settings {
     pub confinement: Confinement,
     /// The cgroup v2 directory that holds one cgroup per guest.
     pub cgroup: PathBuf,
-    /// Each guest's limit for reads, and for writes, on the disk of the data directory.
+    /// Each guest's bandwidth limit on the disk of the data directory. It applies to reads and writes
+    /// separately.
     pub disk_bytes_per_second: Option<NonZeroU64>,
-    /// The same in operations per second.
+    /// Each guest's limit of operations per second on that disk, also for reads and writes separately.
     pub disk_iops: Option<NonZeroU64>,
     /// Optional features that are not used even where they are available.
     pub disable: Vec<String>,

@@ -13,26 +13,26 @@ use crate::HypervisorError;
 use crate::folders::remove_file;
 use crate::intent::write_durably;
 
-/// Largest state file.
+/// The maximum size of a state file.
 pub const MAX_BYTES: usize = 4 << 20;
 
 /// UEFI variables without Secure Boot.
 pub(super) const UEFI_VARS: &str = "efivars.fd";
-/// UEFI variables with Secure Boot. A store of its own, because one without enrolled keys would not enforce anything.
+/// UEFI variables with Secure Boot. This is a separate store, because a store without enrolled keys would not
+/// enforce anything.
 pub(super) const SECURE_BOOT_VARS: &str = "efivars-secure.fd";
-/// swtpm's directory, and the file that it keeps there.
+/// The directory of swtpm, and the name of its state file there.
 pub(super) const TPM_DIRECTORY: &str = "tpm";
 const TPM_STATE: &str = "tpm2-00.permall";
 
-/// The names are stored in backups and never change.
+/// These names are stored in backups and must never change.
 const NAMES: [&str; 3] = [UEFI_VARS, SECURE_BOOT_VARS, TPM_STATE];
 
-/// A state file that exists.
+/// One of a VM's state files.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StateFile {
-    /// Its name in snapshots and backups: a plain file name.
+    /// The plain file name, which identifies the file in snapshots and backups.
     pub name: &'static str,
-    /// Where it is.
     pub path: PathBuf,
 }
 
@@ -44,19 +44,19 @@ fn parent(vm_directory: &Path, name: &str) -> PathBuf {
     }
 }
 
-/// The state files in a VM's directory.
+/// Returns the state files that exist in a VM's directory.
 #[must_use]
 pub fn list(vm_directory: &Path) -> Vec<StateFile> {
     let file = |name| StateFile {
         name,
         path: parent(vm_directory, name).join(name),
     };
-    // The VM's user can write to the TPM's directory, so a link there is not followed.
+    // The VM's user can write to the TPM's directory, so symbolic links must not be followed.
     let exists = |file: &StateFile| fs::symlink_metadata(&file.path).is_ok_and(|found| found.is_file());
     NAMES.into_iter().map(file).filter(exists).collect()
 }
 
-/// The state files of a VM with these devices, whether they exist or not.
+/// Returns the state files that a VM with these devices uses, whether or not they exist yet.
 #[must_use]
 pub fn needed(vm_directory: &Path, uefi: bool, secure_boot: bool, tpm: bool) -> Vec<StateFile> {
     let variables = if secure_boot { SECURE_BOOT_VARS } else { UEFI_VARS };
@@ -72,10 +72,11 @@ pub fn needed(vm_directory: &Path, uefi: bool, secure_boot: bool, tpm: bool) -> 
         .collect()
 }
 
-/// Names and contents of the state files. For a running VM they are crash-consistent, like its disks.
+/// Returns the names and contents of the state files. For a running VM they are crash-consistent, like its
+/// disks.
 ///
 /// # Errors
-/// When a file cannot be read or is larger than [`MAX_BYTES`].
+/// Fails if a file cannot be read or is larger than [`MAX_BYTES`].
 pub fn read(vm_directory: &Path) -> Result<Vec<(&'static str, Vec<u8>)>, HypervisorError> {
     let one = |file: StateFile| {
         let bytes = read_limited(&file.path).map_err(HypervisorError::io("read", &file.path))?;
@@ -102,7 +103,8 @@ fn read_limited(path: &Path) -> io::Result<Vec<u8>> {
 /// Replaces a state file of a stopped VM, atomically and durably.
 ///
 /// # Errors
-/// [`HypervisorError::Invalid`] for an unknown name or more than [`MAX_BYTES`]; when the file cannot be written.
+/// Returns [`HypervisorError::Invalid`] for an unknown name or more than [`MAX_BYTES`]. Also fails if the
+/// file cannot be written.
 pub fn write(vm_directory: &Path, name: &str, bytes: &[u8]) -> Result<(), HypervisorError> {
     if !NAMES.contains(&name) || bytes.len() > MAX_BYTES {
         return Err(HypervisorError::Invalid(format!(
@@ -117,10 +119,7 @@ pub fn write(vm_directory: &Path, name: &str, bytes: &[u8]) -> Result<(), Hyperv
     written.map_err(HypervisorError::io("write", directory.join(name)))
 }
 
-/// Removes the state files of a stopped VM; its next start begins with factory settings.
-///
-/// # Errors
-/// When a file cannot be removed.
+/// Removes the state files of a stopped VM, so that its next start begins with factory settings.
 pub fn clear(vm_directory: &Path) -> Result<(), HypervisorError> {
     list(vm_directory)
         .iter()
@@ -128,7 +127,7 @@ pub fn clear(vm_directory: &Path) -> Result<(), HypervisorError> {
     sync(vm_directory).map_err(HypervisorError::io("sync", vm_directory))
 }
 
-/// Makes the state durable; swtpm never syncs its file.
+/// Syncs the state files and their directories. swtpm never syncs its own file.
 pub(super) fn sync(vm_directory: &Path) -> io::Result<()> {
     let files = list(vm_directory).into_iter().map(|file| file.path);
     for path in files.chain([vm_directory.join(TPM_DIRECTORY), vm_directory.to_owned()]) {

@@ -1,4 +1,4 @@
-//! The swtpm process behind a VM's TPM. It starts before QEMU and ends with it.
+//! The swtpm process that emulates a VM's TPM. It starts before QEMU and exits with it.
 
 use std::path::Path;
 
@@ -14,7 +14,8 @@ pub(super) const PROGRAM: &str = "swtpm";
 pub(super) const SOCKET: &str = "swtpm.sock";
 const LOG: &str = "swtpm.log";
 
-/// The argument that names the state directory. It also identifies the process, even if the agent died while starting it.
+/// Returns the argument that names the state directory. It also identifies the process, even if the agent
+/// died while starting it.
 fn state_argument(vm_directory: &Path) -> Result<String, HypervisorError> {
     Ok(format!(
         "dir={},mode=0600",
@@ -60,7 +61,7 @@ pub(super) async fn start(sandbox: &Sandbox, vm_directory: &Path) -> Result<(), 
     }
 }
 
-/// Ends the swtpm of a VM that has no QEMU, and syncs its state.
+/// Kills the swtpm process of a VM whose QEMU is not running, and syncs its state.
 ///
 /// swtpm exits by itself unless QEMU never connected. It replaces its file atomically, so it is safe to kill.
 pub(super) async fn stop(vm_directory: &Path) -> Result<(), HypervisorError> {
