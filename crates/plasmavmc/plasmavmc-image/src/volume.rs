@@ -1,4 +1,5 @@
-//! Uploads into a volume. Unlike an image, a volume may hold data of no known kind.
+//! Prepares an upload for writing into a volume. Unlike an image, a volume may hold data of an unrecognised
+//! type.
 
 use std::fs::File;
 use std::io::BufReader;
@@ -12,25 +13,25 @@ use crate::job::Job;
 use crate::sandbox::qemu_img;
 use crate::{ImportError, Options, convert, foreign, qcow2, unpack};
 
-/// A disk whose data can be read from a file without knowing its format.
+/// A disk described as extents of one file, so that its data can be read without parsing the disk format.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MappedDisk {
-    /// The file, in the work directory.
+    /// The file that holds the data. It is in the work directory.
     pub path: PathBuf,
-    /// The size of the disk.
+    /// The virtual size of the disk.
     pub size_bytes: u64,
-    /// Ascending, and beginning at multiples of 64 KiB. The rest of the disk is zero.
+    /// The extents in ascending order. Each starts at a multiple of 64 KiB. The rest of the disk reads as
+    /// zeros.
     pub extents: Vec<MappedExtent>,
 }
 
-/// A range of a disk and its place in a file.
+/// A byte range of a disk and its location in the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MappedExtent {
-    /// Its offset in the disk.
+    /// Offset in the disk.
     pub start: u64,
-    /// Its length.
     pub length: u64,
-    /// Its offset in the file.
+    /// Offset in the file.
     pub offset: u64,
 }
 
@@ -43,7 +44,8 @@ struct MapEntry {
     offset: Option<u64>,
 }
 
-/// The format of unpacked content that may go into a volume.
+/// Returns the disk format of unpacked content, or an error if a volume cannot hold it. Unrecognised data is
+/// treated as raw.
 fn volume_format(content: Content) -> Result<DiskFormat, ImportError> {
     match content {
         Content::Disk(format) => Ok(format),
@@ -61,10 +63,12 @@ fn not_a_disk(content: Content) -> ImportError {
     }
 }
 
-/// Whether an upload has to go through [`map_disk`], judged by a file with at least its first MiB.
+/// Returns whether an upload must go through [`map_disk`]. `head` must hold at least the first MiB of the
+/// upload.
 ///
 /// # Errors
-/// [`ImportError::NotADisk`] if it is known to be neither a disk nor a supported packed file.
+/// [`ImportError::NotADisk`] if the upload is a known file type that is neither a disk nor a supported
+/// archive or compressed file.
 pub fn needs_conversion(head: &File) -> Result<bool, ImportError> {
     match detect::detect(head)? {
         Content::Packed(_) => Ok(true),
@@ -72,20 +76,21 @@ pub fn needs_conversion(head: &File) -> Result<bool, ImportError> {
     }
 }
 
-/// Whether an upload with these last bytes is a fixed VHD, which begins like a raw disk.
+/// Returns whether `tail`, the last bytes of an upload, is a VHD footer. A fixed VHD starts like a raw disk,
+/// so only the footer identifies it.
 #[must_use]
 pub fn ends_with_vhd_footer(tail: &[u8]) -> bool {
-    let at = |footer_bytes| tail.len().checked_sub(footer_bytes);
-    [at(512), at(511)]
+    let footer_start = |footer_bytes| tail.len().checked_sub(footer_bytes);
+    [footer_start(512), footer_start(511)]
         .into_iter()
         .flatten()
-        .any(|at| has(tail, at, VHD_COOKIE))
+        .any(|offset| has(tail, offset, VHD_COOKIE))
 }
 
-/// Unpacks and converts an upload that lies in the work directory.
+/// Unpacks and converts an upload that is stored in the work directory.
 ///
 /// # Errors
-/// As [`crate::prepare`].
+/// The same as [`crate::prepare`].
 pub fn map_disk(upload: &Path, options: &Options<'_>) -> Result<MappedDisk, ImportError> {
     let job = Job::new(options);
     let unpacked = unpack::unpack(&job, upload.to_owned(), 0)?;
@@ -101,6 +106,8 @@ pub fn map_disk(upload: &Path, options: &Options<'_>) -> Result<MappedDisk, Impo
     map_unpacked(&job, unpacked)
 }
 
+/// Validates an unpacked disk and returns its extents. A raw disk is used in place; any other format is
+/// converted to qcow2 first.
 pub(crate) fn map_unpacked(job: &Job<'_>, unpacked: unpack::Unpacked) -> Result<MappedDisk, ImportError> {
     let format = volume_format(unpacked.content)?;
     let file = File::open(&unpacked.path)?;
@@ -122,7 +129,7 @@ pub(crate) fn map_unpacked(job: &Job<'_>, unpacked: unpack::Unpacked) -> Result<
             extents: vec![whole],
         });
     }
-    // Also for qcow2: the copy has no compressed clusters, and has clusters of 64 KiB.
+    // A qcow2 upload is converted too, so that the result has 64 KiB clusters and none of them is compressed.
     let path = convert::to_qcow2(job, &unpacked.path, format)?;
     let arguments = ["map", "--output=json", &convert::source(DiskFormat::Qcow2)];
     let map = File::open(qemu_img(job, &path, DiskFormat::Qcow2, &arguments)?)?;

@@ -1,4 +1,4 @@
-//! Every supported form of a disk gives the same disk.
+//! Tests that every supported disk format and packing imports as the same disk.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -126,11 +126,11 @@ fn disks_that_will_not_boot_come_with_a_warning() {
     let warns = |script: &str, expected: &str| {
         let warnings = fixture.import(script).unwrap().warnings;
         assert!(
-            matches!(&warnings[..], [one] if one.contains(expected)),
+            matches!(&warnings[..], [warning] if warning.contains(expected)),
             "`{script}`: {warnings:?}"
         );
     };
-    // A protective MBR without boot code, and a GPT with one EFI system partition.
+    // Build a disk with a protective MBR that has no boot code, and a GPT with one EFI system partition.
     fixture.sh("truncate -s 4M uefi");
     fixture.patch("uefi", 450, b"\xee");
     fixture.patch("uefi", 510, b"\x55\xaaEFI PART");

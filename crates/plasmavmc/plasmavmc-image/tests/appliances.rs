@@ -1,4 +1,4 @@
-//! CD images and OVA appliances.
+//! Tests of importing CD images and OVA appliances.
 
 use std::fs;
 
@@ -6,7 +6,8 @@ use plasmavmc_image::{DataDisk, Kind, Requirements};
 
 use crate::support::{DISK_BYTES, Fixture};
 
-/// As VMware writes it, with two deployment options, and the files in another order than the disks.
+/// An OVF descriptor in VMware's style. It has two deployment options, and lists its files in a different
+/// order from its disks.
 const VMWARE: &str = r#"<?xml version="1.0" encoding="UTF-8"?>
 <Envelope xmlns="http://schemas.dmtf.org/ovf/envelope/1" xmlns:ovf="http://schemas.dmtf.org/ovf/envelope/1"
     xmlns:rasd="urn:rasd" xmlns:vmw="http://www.vmware.com/schema/ovf">
@@ -185,7 +186,7 @@ fn chunks_are_joined_and_the_manifest_is_verified() {
         "echo 'SHA256(root.vmdk)= 00' > joined.mf; tar -cf out vm.ovf joined.mf root.vmdk.*",
         "`root.vmdk` does not match its checksum",
     );
-    // Without a declared size, only the manifest knows of the last chunk.
+    // Without a declared size, only the manifest reveals that the last chunk is missing.
     fixture.assert_rejected(
         "sed \"s/ovf:size='[0-9]*' ovf:chunkSize/ovf:chunkSize/\" vm.ovf > sizeless.ovf; \
          tar -cf out sizeless.ovf vm.mf root.vmdk.*[01]",

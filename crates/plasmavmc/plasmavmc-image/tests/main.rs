@@ -1,4 +1,4 @@
-//! Imports of files that the usual tools have written.
+//! Integration tests that import files written by standard tools such as `qemu-img` and `tar`.
 #![allow(clippy::unwrap_used, clippy::panic, reason = "helpers of tests")]
 
 mod accepted;

@@ -1,4 +1,5 @@
-//! What is not a whole, self-contained disk is rejected, and the message says what it is.
+//! Tests that anything other than a complete, self-contained disk is rejected with a message that identifies
+//! the file.
 
 use std::fs;
 use std::sync::atomic::Ordering;
@@ -65,9 +66,11 @@ fn a_truncated_file_of_any_format_is_rejected() {
     for script in FORMATS.iter().map(|(_, script)| *script).chain(packed) {
         fixture.sh(&format!("rm -f out; {script}; mv out whole"));
         let bytes = fs::read(fixture.path("whole")).unwrap();
-        // Some writers pad their files with zeros, whose loss does no harm.
+        // Some writers pad their files with zeros. Losing the padding is harmless, so measure up to the last
+        // non-zero byte.
         let size = bytes.iter().rposition(|byte| *byte != 0).unwrap();
-        // In the header, in the data and at the end; then in more places of the data.
+        // Cut in the header, in the data and near the end. A full-size run cuts at two more places in the
+        // data.
         let lengths = [600, size * 4 / 10, size - 1100, size / 10, size * 9 / 10];
         for length in lengths.into_iter().take(test_env::size(3, lengths.len())) {
             fixture.assert_rejected(&format!(": {script}; head -c {length} whole > out"), "truncated");
@@ -121,7 +124,7 @@ fn images_that_refer_to_other_files_are_rejected() {
     ] {
         fixture.assert_rejected(script, expected);
     }
-    // QEMU cannot write these, so the field is set by hand.
+    // QEMU cannot create these variants, so the test patches the header field.
     for (format, offset, bytes, expected) in [
         (
             "vmdk",

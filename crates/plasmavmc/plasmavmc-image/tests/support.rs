@@ -1,4 +1,4 @@
-//! A directory with a small disk, and shell commands that make other files of it.
+//! Test fixture: a temporary directory with a small raw disk, from which shell commands derive other files.
 
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -13,7 +13,7 @@ use tempfile::TempDir;
 
 pub(crate) const DISK_BYTES: u64 = 4 << 20;
 
-/// Commands that write `out` in each disk format.
+/// Each disk format with a command that converts `disk.raw` to `out` in that format.
 pub(crate) const FORMATS: [(&str, &str); 13] = [
     ("qcow2", "qemu-img convert -O qcow2 disk.raw out"),
     ("qcow2", "qemu-img convert -O qcow2 -c disk.raw out"),
@@ -53,7 +53,8 @@ pub(crate) struct Fixture {
 }
 
 impl Fixture {
-    /// With `disk.raw`: boot code, one partition to the end, and data at its start, middle and end between holes.
+    /// Creates the directory with `disk.raw`. The disk has boot code and one partition that extends to its
+    /// end. It has data at the start, middle and end, with holes in between.
     pub(crate) fn new() -> Self {
         let fixture = Self {
             directory: tempfile::tempdir().unwrap(),
@@ -105,7 +106,7 @@ impl Fixture {
         assert!(output.status.success(), "`{script}`: {output:?}");
     }
 
-    /// Runs a script that writes `out`, and imports that.
+    /// Runs a script that writes the file `out`, and imports that file.
     #[track_caller]
     pub(crate) fn import(&self, script: &str) -> Result<Prepared, ImportError> {
         self.sh(&format!(
@@ -131,7 +132,7 @@ impl Fixture {
         }
     }
 
-    /// Imports, and checks that a guest would see exactly `disk.raw`.
+    /// Imports the script's output, and asserts that a guest would see exactly `disk.raw`.
     #[track_caller]
     pub(crate) fn assert_same_disk(&self, script: &str) -> Prepared {
         let prepared = self
@@ -151,7 +152,8 @@ impl Fixture {
 }
 
 impl Fixture {
-    /// A VM and the bytes of each of its parts, as the CLI reads them, or without `lookup` as a server does.
+    /// Returns a VM's description and the bytes of each stream part. With `lookup` it reads the VM as the CLI
+    /// does; without, as a server does.
     pub(crate) fn read_vm(
         &self,
         name: &str,
@@ -182,6 +184,7 @@ impl Fixture {
         Ok((vm, parts))
     }
 
+    /// Reads a VM as the CLI does with default options, and panics on an error.
     #[track_caller]
     pub(crate) fn vm(&self, name: &str) -> (Description, Vec<Vec<u8>>) {
         self.read_vm(name, Some(&Lookup::default())).unwrap()

@@ -1,4 +1,4 @@
-//! Proxmox backups, and the OVA files of an export.
+//! Tests of reading Proxmox backups (VMA) and writing OVA files.
 
 use std::fs::{self, File};
 
@@ -12,7 +12,8 @@ fn put(bytes: &mut [u8], at: usize, field: &[u8]) {
     bytes[at..at + field.len()].copy_from_slice(field);
 }
 
-/// The header and the extents of a VMA, by `vma_spec.txt`. The clusters are out of order, as when the guest was running.
+/// Builds a VMA as `vma_spec.txt` describes it, and returns its header followed by its extents. The clusters
+/// are out of order, as in the backup of a running guest.
 fn vma(config: &str, disk: &[u8]) -> Vec<Vec<u8>> {
     let mut header = vec![0; 12_289];
     put(&mut header, 0, b"VMA\0\0\0\0\x01an archive's id!");
@@ -63,7 +64,7 @@ fn vma(config: &str, disk: &[u8]) -> Vec<Vec<u8>> {
 fn a_proxmox_backup_is_extracted_whole_or_refused() {
     let fixture = Fixture::new();
     let disk = fixture.read("disk.raw");
-    // The excluded disk names a file that exists.
+    // The disk that is excluded from the backup refers to an existing local file, which must not be read.
     let pieces = vma(
         &format!(
             "virtio0: local:vm-1-disk-0\nvirtio1: {},backup=0\n",

@@ -1,4 +1,4 @@
-//! Proxmox, libvirt and VMware configurations, and the files that they name.
+//! Tests of importing Proxmox, libvirt and VMware configurations and the files that they refer to.
 
 use std::fs;
 
@@ -74,7 +74,8 @@ fn summary(vm: &Description) -> String {
 #[test]
 fn a_proxmox_vm_keeps_its_disks_uefi_variables_and_tpm() {
     let fixture = Fixture::new();
-    // The guest has written a qcow2 header to its raw disk.
+    // The raw disk `vm-100-disk-1` starts with a qcow2 header, as if the guest had written one. It must still
+    // be read as raw.
     fixture.sh("qemu-img create -f qcow2 -F raw -b disk.raw vm-100-disk-0.qcow2
         cp vm-100-disk-0.qcow2 vm-100-disk-1; cp /usr/share/OVMF/OVMF_VARS.fd vm-100-disk-2
         truncate -s 4M vm-100-disk-1 vm-100-disk-2 vm-100-disk-3
@@ -187,7 +188,8 @@ fn a_libvirt_disk_is_read_in_every_format_unless_it_is_cut_or_in_use() {
             vm.memory_bytes == Some(1_000_000_000) && parts[0] == fixture.read("disk.raw"),
             "{script}"
         );
-        // Some writers pad their files with zeros, whose loss does no harm.
+        // Some writers pad their files with zeros. Losing the padding is harmless, so measure up to the last
+        // non-zero byte.
         let size = fixture.read("out").iter().rposition(|byte| *byte != 0).unwrap();
         for length in [size - 1100, size / 2] {
             println!("{script}, cut to {length} of {size} bytes");

@@ -1,4 +1,4 @@
-//! QEMU reads what the qcow2 writer writes.
+//! Tests that QEMU can read the output of the qcow2 writer.
 
 use std::fs::File;
 use std::process::Command;

@@ -1,4 +1,7 @@
-//! Bridged networks. Cluster administrators manage them; a project sees those that are offered to it, without the hosts' details.
+//! Bridged networks, which connect VMs to a LAN of the nodes.
+//!
+//! Cluster administrators manage them. A project sees only the networks that are offered to it, without the
+//! host interface details.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,7 +28,8 @@ use plasmavmc_vms::vm::invalid;
 
 use crate::bridge_grants;
 
-/// Most projects, and most nodes, that a network names. All networks must fit into one record.
+/// Maximum number of projects, and of nodes, that one network may list. The limit exists because all bridged
+/// networks are stored in a single record.
 const MAX_NAMED: usize = 128;
 
 fn missing(name: &str) -> ApiError {
@@ -38,6 +42,7 @@ fn name(text: &str) -> Result<Name, ApiError> {
         .map_err(|error: NameError| invalid(error.to_string()))
 }
 
+/// Resolves the projects that the network is offered to. `None` means all projects.
 fn projects(app: &App, config: &BridgedNetworkConfig) -> Result<Option<BTreeSet<ProjectId>>, ApiError> {
     if config.all_projects {
         let both = || invalid("give either `all_projects` or `projects`");
@@ -121,7 +126,8 @@ fn settings(app: &App, config: &BridgedNetworkConfig) -> Result<BridgeSettings, 
     })
 }
 
-/// Refuses a second network on the same LAN: its VMs would count as `outside` for those of the first.
+/// Rejects a second network with the same interface and VLAN. Both would be on the same LAN, but the VMs of
+/// one would count as `outside` for the VMs of the other.
 fn check_unique(bridges: &BridgesRecord, name: &Name, new: &BridgeSettings) -> Result<(), ApiError> {
     let mut others = bridges.networks.iter().filter(|(other, _)| *other != name);
     match others
@@ -138,7 +144,7 @@ fn check_unique(bridges: &BridgesRecord, name: &Name, new: &BridgeSettings) -> R
     }
 }
 
-/// What a project may know about a network.
+/// Returns the parts of a network that a project may see.
 fn summary(name: &Name, bridge: &BridgeRecord) -> BridgedNetwork {
     let mut shown = BridgedNetwork::default();
     let ports = &bridge.settings.ports;
@@ -161,6 +167,7 @@ fn summary(name: &Name, bridge: &BridgeRecord) -> BridgedNetwork {
     shown
 }
 
+/// Returns the state of a network on one node. Only a report for the network's current generation counts.
 fn on_node(name: &Name, bridge: &BridgeRecord, node: &NodeSnapshot) -> BridgedNetworkNode {
     let info = &node.info.value;
     let mut reports = info.network.iter().flat_map(|network| &network.bridges);
@@ -186,6 +193,7 @@ fn on_node(name: &Name, bridge: &BridgeRecord, node: &NodeSnapshot) -> BridgedNe
     shown
 }
 
+/// Returns the full view of a network, for cluster administrators.
 fn details(app: &App, name: &Name, bridge: &BridgeRecord, nodes: &[NodeSnapshot]) -> BridgedNetwork {
     let mut shown = summary(name, bridge);
     let settings = &bridge.settings;
@@ -219,7 +227,8 @@ fn find(bridges: &BridgesRecord, name: &str) -> Result<(Name, BridgeRecord), Api
     Ok((name.clone(), bridge.clone()))
 }
 
-/// Writes the networks if they are as they were read.
+/// Commits the bridged networks together with `change`. Returns `false` if the record changed since it was
+/// read or another guard failed.
 async fn write(
     store: &Store,
     bridges: &Stored<BridgesRecord>,
@@ -234,7 +243,8 @@ async fn write(
     Ok(store.commit("writing the bridged networks", change).await?)
 }
 
-/// Fails if a network has VMs; otherwise returns the guard that it has none.
+/// Fails if any VM has a port in the network. Otherwise returns a transaction guard that fails if a port is
+/// added before the commit.
 async fn check_unused(
     store: &Store,
     name: &Name,
@@ -292,7 +302,8 @@ pub async fn create(
         })?;
         let bridge = BridgeRecord {
             number,
-            // Never that of a deleted network with the same name.
+            // Starting from the current time ensures that the generation differs from that of a deleted
+            // network with the same name.
             generation: now_ms().unsigned_abs(),
             created_at_ms: now_ms(),
             settings: settings.clone(),
@@ -351,7 +362,7 @@ pub async fn get(app: &App, ctx: &OpContext, name: &str) -> Result<BridgedNetwor
     Ok(shown)
 }
 
-/// Whether VMs that are on the network could not stay as they are.
+/// Returns whether the new settings would invalidate the ports of VMs that are already on the network.
 fn moves_ports(old: &BridgeSettings, new: &BridgeSettings) -> bool {
     let keeps_addresses = match (&old.ports.addresses, &new.ports.addresses) {
         (Some(old), Some(new)) => {
@@ -371,11 +382,13 @@ pub async fn update(
     key: &IdempotencyKey,
 ) -> Result<BridgedNetwork, ApiError> {
     let store = app.in_cluster(ctx, "vmc.bridge.set")?;
+    // Reject an invalid request before reading the stored networks.
     settings(app, config)?;
     let once = Once::new(store, None, key, "update_bridged_network", &(name, config))?;
     once.run(|| async {
         let mut bridges = store.bridges().await?;
         let (name, mut bridge) = find(&bridges.value, name)?;
+        // A request without `grants` keeps the current grants.
         let mut config = config.clone();
         config
             .grants

@@ -57,7 +57,10 @@ pub(crate) fn parse(app: &App, config: &BridgedNetworkConfig) -> Result<Grants, 
     Ok(grants)
 }
 
-/// Refuses to withdraw a static address that a VM has. Returns the guards that no address is taken meanwhile.
+/// Fails if the new grants withdraw a static address that a VM uses.
+///
+/// Returns transaction guards that fail if an address in the network is claimed between this check and the
+/// commit.
 pub(crate) async fn check_withdrawn(
     store: &Store,
     bridge: &BridgeRecord,
@@ -67,6 +70,7 @@ pub(crate) async fn check_withdrawn(
     if old.static_ranges.is_subset(&new.static_ranges) {
         return Ok(Vec::new());
     }
+    // Only the store revision is needed. It is read first, so that the guards cover every later claim.
     let (revision, _) = store.all_networks().await?;
     for claim in store.bridged_ports(bridge.number).await? {
         let Some(vm) = store

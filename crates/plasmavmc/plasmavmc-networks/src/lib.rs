@@ -1,6 +1,6 @@
-//! Requests on private and bridged networks, security groups and external addresses.
+//! Handles API requests for private and bridged networks, security groups and external addresses.
 //!
-//! It does not know HTTP routes, or how a node implements a network.
+//! This crate does not know about HTTP routes or about how a node implements a network.
 //!
 //! Entry points: one module per resource.
 //!

@@ -1,10 +1,10 @@
-//! Networks of a project's own.
+//! Creates, lists and deletes the private networks of a project.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use iam_client::OpContext;
 use iam_client::projects::{ResourceKind, is_open};
-use plasmavmc_client::networks::{NetworkConfig, NetworkDetails as Wire};
+use plasmavmc_client::networks::{NetworkConfig, NetworkDetails};
 use plasmavmc_core::Network;
 use plasmavmc_store::network::Number;
 use plasmavmc_store::records::{NetworkOptions, NetworkRecord};
@@ -18,7 +18,8 @@ use plasmavmc_vms::{App, nic, wire};
 use crate::edge::overlap;
 use crate::{network_ipv6, network_update};
 
-/// Networks that nobody can use as their own: loopback, link-local, multicast and what is above it.
+/// Ranges that a private network may not overlap: loopback, link-local, multicast, and the reserved range
+/// above multicast.
 const RESERVED: [&str; 4] = ["127.0.0.0/8", "169.254.0.0/16", "224.0.0.0/8", "240.0.0.0/8"];
 
 fn subnet(app: &App, text: &str) -> Result<Network, ApiError> {
@@ -54,7 +55,7 @@ pub async fn create(
     project: &str,
     request: &NetworkConfig,
     key: &IdempotencyKey,
-) -> Result<Wire, ApiError> {
+) -> Result<NetworkDetails, ApiError> {
     let scope = app.in_project(ctx, "vmc.network.create", project)?;
     let name: Name = request
         .name
@@ -75,7 +76,7 @@ pub async fn create(
         let mut options = options.clone();
         options.ipv6 = network_ipv6::or_existing(options.ipv6, requested6, known.get(&name));
         if let Some(known) = known.get(&name) {
-            // One that is there already as it is asked for is as good as a new one.
+            // Creating a network that already exists with the same settings succeeds.
             if known.subnet == subnet && known.options == options {
                 let answer = wire::network(&name, known, Vec::new());
                 let guard = unchanged(&keys::networks(scope.project.id), networks.revision);
@@ -136,7 +137,7 @@ pub async fn create(
 }
 
 #[hearth_service::boxed]
-pub async fn list(app: &App, ctx: &OpContext, project: &str) -> Result<Vec<Wire>, ApiError> {
+pub async fn list(app: &App, ctx: &OpContext, project: &str) -> Result<Vec<NetworkDetails>, ApiError> {
     let scope = app.in_project(ctx, "vmc.network.list", project)?;
     let networks = scope.store.networks(scope.project.id).await?.value.networks;
     let items = networks
@@ -146,7 +147,12 @@ pub async fn list(app: &App, ctx: &OpContext, project: &str) -> Result<Vec<Wire>
 }
 
 #[hearth_service::boxed]
-pub async fn get(app: &App, ctx: &OpContext, project: &str, network: &str) -> Result<Wire, ApiError> {
+pub async fn get(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+    network: &str,
+) -> Result<NetworkDetails, ApiError> {
     let scope = app.in_project(ctx, "vmc.network.list", project)?;
     let networks = scope.store.networks(scope.project.id).await?.value.networks;
     let found = networks.iter().find(|(name, _)| name.as_str() == network);
@@ -160,7 +166,7 @@ pub async fn get(app: &App, ctx: &OpContext, project: &str, network: &str) -> Re
     ))
 }
 
-/// Deletes a network that no VM is in.
+/// Deletes a network. Fails if any VM has a NIC in it.
 #[hearth_service::boxed]
 pub async fn delete(
     app: &App,
@@ -187,7 +193,8 @@ pub async fn delete(
             );
         }
         let mut write_set = once.write_set(&())?;
-        // Whatever makes a VM writes the quota.
+        // Every VM creation writes the project's quota record, so this guard fails if a VM was created after
+        // the check above.
         write_set
             .guards
             .push(unchanged(&keys::quota(scope.project.id), quota_revision));

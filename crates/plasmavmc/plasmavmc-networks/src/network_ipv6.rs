@@ -1,4 +1,4 @@
-//! The IPv6 subnet of a new private network.
+//! Chooses and validates the IPv6 subnet of a new private network.
 
 use std::collections::BTreeMap;
 
@@ -10,11 +10,13 @@ use plasmavmc_store::records::NetworkRecord;
 use plasmavmc_vms::App;
 use plasmavmc_vms::vm::invalid;
 
-/// Asks for a random subnet.
+/// The request value that selects a random subnet.
 const AUTO: &str = "auto";
 
-/// The subnet that a request asks for. Only unique local ones are accepted: every node takes the gateway's address, which
-/// would hide the real owner of a global one.
+/// Parses or generates the requested subnet.
+///
+/// Only unique local subnets are accepted. Every node assigns itself the gateway address, which in a global
+/// subnet would make the address's real owner unreachable.
 pub(super) fn subnet(app: &App, requested: Option<&str>) -> Result<Option<Subnet6>, ApiError> {
     let subnet = match requested {
         None => return Ok(None),
@@ -37,7 +39,8 @@ pub(super) fn subnet(app: &App, requested: Option<&str>) -> Result<Option<Subnet
     Ok(Some(subnet))
 }
 
-/// The subnet to compare with an existing network's: `auto` is satisfied by any.
+/// Returns the existing network's subnet if the request was `auto`, and `subnet` otherwise. A repeated `auto`
+/// request therefore matches the existing network.
 pub(super) fn or_existing(
     subnet: Option<Subnet6>,
     requested: Option<&str>,
@@ -47,7 +50,7 @@ pub(super) fn or_existing(
     existing.filter(|_| requested == Some(AUTO)).or(subnet)
 }
 
-/// Refuses a subnet that another network of the project has.
+/// Fails if another network of the project already uses the subnet.
 pub(super) fn check_free(
     subnet: Option<Subnet6>,
     networks: &BTreeMap<Name, NetworkRecord>,

@@ -1,7 +1,8 @@
-//! The options of a private network, and changing them.
+//! Validates and updates the options of a private network.
 //!
-//! Each VM's record has a copy, which is how its node learns them. The network is written first and the VMs one by one, so a
-//! request that was cut off is completed by repeating it.
+//! Each VM record holds a copy of its network's options, which is how the VM's node receives them. An update
+//! writes the network first and then the VMs one at a time. If it is interrupted, some VMs keep the old
+//! options until the request is repeated.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, VmId};
@@ -21,7 +22,7 @@ use plasmavmc_vms::{App, Scope, nic, wire};
 
 use crate::network::check_unreserved;
 
-/// Validates the secondary ranges of a network with this subnet.
+/// Parses and validates the secondary ranges of a network whose primary subnet is `subnet`.
 pub(super) fn secondary_ranges(
     app: &App,
     subnet: Network,
@@ -77,6 +78,7 @@ pub async fn update(
         for vm in &vms {
             check_vm(app, &scope, vm, port_in(vm, &name, &record)).await?;
         }
+        // Every VM creation writes the quota record, so this guard fails if `vms` misses a new VM.
         let guard = unchanged(&keys::quota(scope.project.id), quota_revision);
         if !scope
             .store
@@ -94,7 +96,7 @@ pub async fn update(
     .await
 }
 
-/// The VM's port in a network, with the network's present options.
+/// Returns the VM's port in `network`, updated with the network's current options.
 fn port_in(vm: &VmRecord, name: &Name, network: &NetworkRecord) -> Option<Port> {
     let mut ports = vm.ports().into_iter();
     let mut port = ports.find(|port| port.network_number() == Some(network.number))?;
@@ -102,6 +104,7 @@ fn port_in(vm: &VmRecord, name: &Name, network: &NetworkRecord) -> Option<Port> 
     Some(port)
 }
 
+/// Checks that the VM's allowed addresses and its node are compatible with the updated port.
 async fn check_vm(app: &App, scope: &Scope<'_>, vm: &VmRecord, port: Option<Port>) -> Result<(), ApiError> {
     let Some(port) = port else { return Ok(()) };
     nic::draft::check_addresses(app, &port).map_err(|_| {

@@ -1,4 +1,4 @@
-//! The overlay's settings, and its state on each node.
+//! Reads and updates the settings of the overlay network, and reports its state on each node.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::OpContext;

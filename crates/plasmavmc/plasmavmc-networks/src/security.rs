@@ -1,4 +1,4 @@
-//! Security groups: what may begin a conversation with a VM, and what a VM may begin.
+//! Security groups: stateful firewall rules that control which connections may be opened to and from a VM.
 
 use std::collections::BTreeSet;
 
@@ -8,8 +8,8 @@ use iam_client::OpContext;
 use iam_client::projects::ResourceKind;
 use plasmavmc_client::settings::VmDetails;
 use plasmavmc_client::types::{
-    SecurityGroup, SecurityGroupCreate, SecurityGroupList, SecurityRule as Wire, SecurityRulesChange,
-    VmSecurityGroups,
+    SecurityGroup, SecurityGroupCreate, SecurityGroupList, SecurityRule as ApiSecurityRule,
+    SecurityRulesChange, VmSecurityGroups,
 };
 use plasmavmc_core::{
     DEFAULT_GROUP, Desired, Direction, InvalidRule, MAX_RULES, NetworkMode, Peer, SecurityRule, Traffic,
@@ -28,7 +28,7 @@ use plasmavmc_vms::{App, Scope, wire};
 
 use crate::security_deferred::{delete_unused, marker};
 
-/// A group, and whether its deletion has been deferred.
+/// A security group, with a flag that shows whether it is marked for deferred deletion.
 #[derive(serde::Serialize)]
 pub struct SecurityGroupDetails {
     #[serde(flatten)]
@@ -44,7 +44,8 @@ async fn is_deferred(scope: &Scope<'_>, group: &SecurityGroupRecord) -> Result<b
         .await?)
 }
 
-/// Completes the deferred deletions that waited for a change. The background task repeats a failure.
+/// Deletes the project's marked groups that a change has left unused. A failure is only logged, because the
+/// background task retries it.
 async fn after_change(scope: &Scope<'_>) {
     if let Err(error) = delete_unused(scope.store, Some(scope.project.id)).await {
         tracing::warn!(%error, "cannot complete the deferred deletion of a security group");
@@ -58,9 +59,10 @@ async fn find(scope: &Scope<'_>, group: &str) -> Result<Stored<SecurityGroupReco
     found.ok_or_else(missing)
 }
 
-fn read(rules: &[Wire]) -> Result<BTreeSet<SecurityRule>, ApiError> {
+/// Parses API rules. A rule that lists several kinds of traffic becomes one rule for each.
+fn read(rules: &[ApiSecurityRule]) -> Result<BTreeSet<SecurityRule>, ApiError> {
     let mut all = BTreeSet::new();
-    let mut read = |rule: &Wire| -> Result<(), InvalidRule> {
+    let mut read = |rule: &ApiSecurityRule| -> Result<(), InvalidRule> {
         let direction = rule.direction.parse()?;
         let peer: Peer = rule.peer.parse()?;
         all.extend(
@@ -84,7 +86,8 @@ fn read(rules: &[Wire]) -> Result<BTreeSet<SecurityRule>, ApiError> {
     Ok(all)
 }
 
-/// Refuses rules that name groups that are not there; their own group may still be to come.
+/// Fails if a rule refers to a group that does not exist. References to the group itself are allowed, because
+/// it may not have been created yet.
 async fn peers_present(
     scope: &Scope<'_>,
     own: &Name,
@@ -137,7 +140,7 @@ pub async fn create(
     let _counting = scope.store.lock_counts(scope.project.id).await?;
     let groups = scope.store.security_groups(scope.project.id).await?;
     if groups.iter().all(|group| group.name != name) {
-        // The default group is free.
+        // The default group does not count against the quota.
         scope
             .store
             .limits(scope.project.id)
@@ -149,7 +152,9 @@ pub async fn create(
     if let Some(old) = scope.store.security_group(scope.project.id, &name).await?
         && is_deferred(&scope, &old.value).await?
     {
-        // It takes the old group's place and VMs. Another creation time voids the marker.
+        // A group that is marked for deletion is replaced, and its VMs stay in it, so this also needs the
+        // update permission. The deletion marker records the creation time, so a later creation time
+        // invalidates it.
         app.in_project(ctx, "vmc.securitygroup.update", project)?;
         revision = old.revision;
         created_at_ms = created_at_ms.max(old.value.created_at_ms + 1);
@@ -173,6 +178,8 @@ pub async fn create(
     {
         return Ok(answer);
     }
+    // Nothing was written. A concurrent retry of this request may have won, the replaced group may have
+    // changed, or the name is taken.
     if let Some(earlier) = once.earlier().await? {
         return Ok(earlier);
     }
@@ -183,7 +190,7 @@ pub async fn create(
         )
         .hint("try again"));
     }
-    // One that is there already as it is asked for is as good as a new one.
+    // Creating a group that already exists with the same rules succeeds.
     let existing = find(&scope, name.as_str()).await?;
     if existing.value.rules == group.value.rules {
         let answer = wire::security_group(&existing.value, Vec::new());
@@ -213,7 +220,7 @@ pub async fn list(app: &App, ctx: &OpContext, project: &str) -> Result<SecurityG
     Ok(SecurityGroupList { items })
 }
 
-/// Whether a VM is in a group.
+/// Returns whether any NIC of the VM is in the group. A NIC without explicit groups is in the default group.
 pub(crate) fn is_in(vm: &VmRecord, group: &Name) -> bool {
     vm.ports().iter().any(|port| {
         let default = port.security_groups.is_empty() && group.as_str() == DEFAULT_GROUP;
@@ -245,7 +252,8 @@ pub async fn get(
     })
 }
 
-/// Adds rules and takes others away. Nodes follow at once: conversations that are not allowed any more end, others go on.
+/// Adds and removes rules. Nodes apply the change immediately: they drop connections that are no longer
+/// allowed and keep the others.
 #[hearth_service::boxed]
 pub async fn change_rules(
     app: &App,
@@ -282,7 +290,8 @@ pub async fn change_rules(
     Ok(response)
 }
 
-/// Deletes a group that no VM is in and no other group's rule names, or with `when_unused` as soon as that is so.
+/// Deletes a group that has no VMs and that no other group's rule refers to. With `when_unused`, a group that
+/// is still in use is marked for deferred deletion instead of causing an error.
 #[hearth_service::boxed]
 pub async fn delete(
     app: &App,
@@ -325,7 +334,7 @@ pub async fn delete(
     Ok(())
 }
 
-/// The error that keeps a group from being deleted.
+/// Returns an error if a VM or another group's rule prevents the group's deletion.
 fn in_use(group: &Name, vms: &[VmRecord], groups: &[SecurityGroupRecord]) -> Option<ApiError> {
     let inside = vms.iter().filter(|vm| is_in(vm, group)).count();
     if inside > 0 {
@@ -346,7 +355,7 @@ fn in_use(group: &Name, vms: &[VmRecord], groups: &[SecurityGroupRecord]) -> Opt
     )
 }
 
-/// Puts a VM into other groups, while it runs.
+/// Replaces the security groups of a VM. The VM may be running.
 #[hearth_service::boxed]
 pub async fn set_groups(
     app: &App,

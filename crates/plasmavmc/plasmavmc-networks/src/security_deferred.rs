@@ -1,4 +1,5 @@
-//! Deferred deletion of security groups: a group keeps its effect until no VM is in it and no rule names it.
+//! Deferred deletion of security groups. A marked group stays in effect until no VM is in it and no rule
+//! refers to it.
 
 use std::collections::BTreeMap;
 
@@ -13,11 +14,13 @@ use plasmavmc_store::{Store, Stored, keys, unchanged};
 
 use crate::security::is_in;
 
+/// Returns the deletion marker for a group. It includes the creation time, so it does not match a later group
+/// with the same name.
 pub(crate) fn marker(project: ProjectId, group: &SecurityGroupRecord) -> Deferred {
     Deferred::new(Some(project), &group.name, group.created_at_ms)
 }
 
-/// Deletes the marked groups that nothing uses any more, in one project or in all.
+/// Deletes the marked groups that are no longer used, in one project or, with `None`, in all projects.
 #[hearth_service::boxed]
 pub async fn delete_unused(store: &Store, project: Option<ProjectId>) -> Result<(), ApiError> {
     let prefix = project.map_or_else(
@@ -44,12 +47,14 @@ async fn delete_in(store: &Store, project: ProjectId, markers: &[Stored<Deferred
             .await?
             .filter(|group| marker(project, &group.value) == stored.value)
         {
+            // The group was already deleted or has been replaced, so the marker is stale.
             None => store.remove_deferred(SECURITY_GROUPS, stored).await?,
             Some(_) if vms.iter().any(|vm| is_in(vm, name)) => {}
             Some(group) => drop(unused.insert(name, (stored, group))),
         }
     }
-    // Groups that only name each other go together.
+    // Keep every group that a remaining group refers to, directly or indirectly. Marked groups that refer
+    // only to each other are deleted together.
     let mut staying = store.security_groups(project).await?;
     staying.retain(|group| !unused.contains_key(&group.name));
     while let Some(group) = staying.pop() {
@@ -59,7 +64,8 @@ async fn delete_in(store: &Store, project: ProjectId, markers: &[Stored<Deferred
             }
         }
     }
-    // One transaction, so that no rule is left that names a deleted group.
+    // Delete the groups in one transaction, so that no rule ever refers to a deleted group. The quota guard
+    // fails if a VM was created or changed groups since `vms` was read.
     let mut change = WriteSet::default();
     for (_, group) in unused.values() {
         let key = keys::security_group(project, &group.value.name);
@@ -69,6 +75,7 @@ async fn delete_in(store: &Store, project: ProjectId, markers: &[Stored<Deferred
     change
         .guards
         .push(unchanged(&keys::quota(project), quota_revision));
+    // A crash after the commit leaves stale markers, which the next call removes.
     if !unused.is_empty() && store.commit("deleting security groups", change).await? {
         for (marker, _) in unused.into_values() {
             store.remove_deferred(SECURITY_GROUPS, marker).await?;

@@ -1,4 +1,5 @@
-//! Packet traces. Only the caller's project is read.
+//! Packet traces: explains how a project's configuration would handle a packet. A trace uses only the VMs,
+//! rules and addresses of the caller's project.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -18,15 +19,15 @@ use plasmavmc_vms::create::refused;
 use plasmavmc_vms::vm::invalid;
 use plasmavmc_vms::{App, Scope};
 
-/// The longest end or traffic that is read.
+/// Maximum length of the `from`, `to` and `traffic` fields of a request.
 const MAX_TEXT: usize = 100;
-/// Documentation addresses (RFC 5737, RFC 3849) that stand for the end `outside`.
+/// Documentation addresses (RFC 5737, RFC 3849) that represent the endpoint `outside`.
 const OUTSIDE: (Ipv4Addr, Ipv6Addr) = (
     Ipv4Addr::new(203, 0, 113, 254),
     Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0xffff, 0, 0, 0, 0xfe),
 );
 
-/// What a trace calls a NIC.
+/// Returns the name of a NIC in a trace: `VM` for NIC 0, and `VM/INDEX` for the others.
 fn port_name(view: &VmView, index: u8) -> String {
     match index {
         0 => view.record.value.name.to_string(),
@@ -34,7 +35,7 @@ fn port_name(view: &VmView, index: u8) -> String {
     }
 }
 
-/// Whether Hearth's own routes and rules decide the fate of a NIC's packets.
+/// Returns whether the NIC's packets pass through Hearth's routing and firewall rules.
 fn is_routed(view: &VmView, port: &Port) -> bool {
     view.record.value.placed.network_mode == NetworkMode::Routed && port.bridge().is_none()
 }
@@ -68,7 +69,10 @@ fn port(view: &VmView, port: &Port, config: &PlasmaConfig) -> trace::Port {
     }
 }
 
-/// The project's floating IPs and load balancers. For a guest, a node's address is the node's.
+/// Returns the project's floating IPs and load balancers.
+///
+/// If the packet comes from a guest, floating IPs on a node's own address are omitted, because such a packet
+/// goes to the node itself.
 fn external(record: &EdgeRecord, views: &[VmView], from_guest: bool) -> Vec<External> {
     let forward = |target: Target, traffic, target_port| {
         let view = views.iter().find(|view| view.record.value.id == target.vm)?;
@@ -142,7 +146,7 @@ async fn topology(
     })
 }
 
-/// What `text` may mean: one address, one NIC, or each NIC of a VM.
+/// Resolves `text` to its candidate endpoints: one address, one NIC, or every routed NIC of a VM.
 fn candidates<'a>(
     text: &str,
     topology: &'a Topology,
@@ -190,7 +194,7 @@ fn candidates<'a>(
     Ok(ports)
 }
 
-/// The NICs that an end of a trace stands for, also behind a floating IP.
+/// Returns the names of the NICs that an endpoint refers to, including those behind a floating IP.
 fn ports_of<'a>(end: Endpoint<'a>, topology: &'a Topology) -> Vec<&'a String> {
     match end {
         Endpoint::Port(port) => vec![&port.name],
@@ -211,7 +215,8 @@ fn ports_of<'a>(end: Endpoint<'a>, topology: &'a Topology) -> Vec<&'a String> {
     }
 }
 
-/// A step for each node of these NICs whose kernel may not do what the configuration says. The details are for administrators.
+/// Returns a step with the verdict `Unknown` for each node of these NICs whose kernel state may differ from
+/// the configuration. The step omits the details, which only administrators may see.
 async fn node_steps(
     scope: &Scope<'_>,
     views: &[VmView],

@@ -1,4 +1,4 @@
-//! The list of all background tasks, and which code runs each kind of job.
+//! Starts the server's background tasks, and dispatches each kind of job to the code that runs it.
 
 use futures::future::BoxFuture;
 use hearth_service::error::ApiError;
@@ -13,6 +13,7 @@ use plasmavmc_vms::jobs::runner::{self, Executor};
 use plasmavmc_vms::jobs::{Job, Success, precondition};
 use plasmavmc_vms::{drain, failover, image_create, image_download, reconcile};
 
+/// Starts the tasks that run on every replica, including the election that starts the leader's tasks.
 pub(crate) fn spawn(app: &Backups, images: &ImageReplicator) {
     let client = app.store().client();
     let hub = app.hub();
@@ -37,6 +38,7 @@ pub(crate) fn spawn(app: &Backups, images: &ImageReplicator) {
     }
 }
 
+/// Returns the tasks that run only on the elected leader, for the duration of its term.
 fn leader_tasks(app: &Backups, term: &Term) -> Vec<BackgroundTask> {
     let mut all = vec![
         runner::task(app, term, Box::new(Dispatch(app.clone()))),
@@ -50,6 +52,7 @@ fn leader_tasks(app: &Backups, term: &Term) -> Vec<BackgroundTask> {
     all
 }
 
+/// Returns the task that deletes security groups and images that are marked for deletion and no longer used.
 fn deferred_deletions(app: &Backups) -> BackgroundTask {
     let period = std::time::Duration::from_secs(app.config().sweep_s.max(1));
     BackgroundTask::new("deferred deletions", app.clone(), |app| {

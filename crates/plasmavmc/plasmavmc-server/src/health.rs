@@ -1,4 +1,5 @@
-//! What the server reports to the monitor. The field names are read by monitors of other releases.
+//! The health report that the server gives the monitor. Monitors of other releases read it too, so the JSON
+//! field names must not change.
 
 use axum::extract::State;
 use axum::routing::get;
@@ -63,7 +64,8 @@ async fn report(ctx: OpContext, State(app): State<Backups>) -> Result<Json<Value
     })))
 }
 
-/// For how long a VM or volume has existed without a cluster backup.
+/// Returns how long the oldest VM or volume has gone without a cluster backup, or `None` if cluster backups
+/// are scheduled or there is nothing to back up.
 async fn unprotected_ms(store: &Store, volumes: &[Stored<VolumeRecord>]) -> Result<Option<i64>, ApiError> {
     let backups = plasmavmc_backups::cluster::load(store).await?.value;
     if backups.schedule.is_some() {
@@ -79,7 +81,7 @@ async fn unprotected_ms(store: &Store, volumes: &[Stored<VolumeRecord>]) -> Resu
         .map(|oldest_ms| (now_ms() - oldest_ms.max(backups.last_success_at_ms.unwrap_or(0))).max(0)))
 }
 
-/// The recent failed jobs and HA restarts.
+/// Returns the recently failed jobs and the recent HA restarts.
 async fn incidents(store: &Store) -> Result<(Vec<Value>, Vec<Value>), ApiError> {
     let mut jobs = Vec::new();
     let mut restarts = Vec::new();
@@ -106,6 +108,7 @@ let running = view.is_some_and(|view| view.phase() == Phase::Running);
     Ok((jobs, restarts))
 }
 
+/// Returns the names of the images whose file is missing on this server.
 async fn missing_images(app: &Backups, store: &Store) -> Result<Vec<String>, ApiError> {
     let images = store.images().await?.into_iter().map(|image| image.value);
     let missing = images.filter(|image| !image.deleting && !app.images().path(&image.sha256).exists());
@@ -121,6 +124,8 @@ async fn missing_images(app: &Backups, store: &Store) -> Result<Vec<String>, Api
     Ok(names.collect())
 }
 
+/// Lists the volumes that have been created and are not being deleted: the RBD volumes if `rbd` is set,
+/// otherwise all others.
 fn volumes(records: &[Stored<VolumeRecord>], rbd: bool) -> Vec<Value> {
     let created = records.iter().map(|stored| &stored.value).filter(|record| {
         let volume = &record.volume;
@@ -141,9 +146,10 @@ fn vm_fact(vm: &VmRecord, reason: &str) -> Value {
     json!({ "name": format!("{}/{}", vm.project, vm.name), "node": vm.placed.node, "reason": reason })
 }
 
-/// The VMs that should run but have failed, and the missing disks of all VMs.
+/// Returns the VMs that should be running but have failed, and the missing disks of all VMs.
 async fn failed_vms(store: &Store) -> Result<(Vec<Value>, Vec<Value>), ApiError> {
-    // Observations are much smaller than VM records, and usually all are healthy.
+    // Fast path: check the observations alone first. They are much smaller than VM records, and usually all
+    // are healthy.
     let is_healthy = |seen: &ObservedRecord| {
         seen.phase != Phase::Failed && seen.disks.iter().all(|disks| disks.missing.is_empty())
     };
@@ -170,6 +176,7 @@ async fn failed_vms(store: &Store) -> Result<(Vec<Value>, Vec<Value>), ApiError>
     Ok((failed, missing))
 }
 
+/// Returns the VMs that should be running but are waiting for a node that is down.
 async fn waiting_vms(store: &Store, nodes: &[NodeSnapshot]) -> Result<Vec<Value>, ApiError> {
     let mut facts = Vec::new();
     for node in nodes.iter().filter(|node| !node.alive) {
@@ -221,8 +228,9 @@ async fn superseded_disks(app: &Backups, store: &Store) -> Result<Vec<Value>, Ap
     Ok(facts.collect())
 }
 
+/// Returns the status of the cluster backup schedule and of each enabled VM backup schedule.
 async fn backups(app: &Backups, store: &Store) -> Result<Vec<Value>, ApiError> {
-    // A drill runs no schedule.
+    // Backup schedules do not run during a restore drill.
     if app.hub().identity().is_drill() {
         return Ok(Vec::new());
     }

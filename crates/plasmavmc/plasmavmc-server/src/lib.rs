@@ -1,18 +1,26 @@
-//! The PlasmaVMC server: the REST interface for VMs, images and nodes, the hub that node agents dial, the shell of
-//! the scheduler, and the background reconciler.
+//! The PlasmaVMC server. It serves the REST API for VMs, images and nodes and the hub that node agents
+//! connect to, and it runs the scheduler and the background reconcilers.
 //!
-//! It does not know how a guest is made to run (the agent's business), how rights are stored (Aegis's), or how a
-//! name is answered (FlashDNS's). It touches no host but for the folder of images.
+//! It does not know how a guest is run (the agent does that), how permissions are stored (Aegis), or how DNS
+//! queries are answered (FlashDNS). The only host state that it manages is the image directory.
 //!
 //! Entry points: [`Config`] and [`run`]; [`serve`] with [`Parts`] for tests; [`openapi_json`].
 //!
-//! One request: `http/vms.rs` (parse) -> `app/create.rs` (rights, validation, placement by `plasmavmc-core`) ->
-//! `store/vm.rs` (one transaction) -> 202; then `hub/session.rs` tells the agent, `store/observe.rs` takes its reports
-//! over and publishes the name.
+//! A request to create a VM takes this path:
 //!
-//! Invariants: nothing reaches the store without a check of rights (`app::App` hands the store out only against one);
-//! every change is one transaction guarded by the revisions it was decided on; any number of replicas may run; only
-//! a report of "gone" in the current epoch of a VM that is being deleted frees anything.
+//! 1. `http/vms.rs` parses it.
+//! 2. `plasmavmc_vms::create` checks permissions, validates it, and places the VM with `plasmavmc-core`.
+//! 3. `plasmavmc-store` writes the VM in one transaction, and the server responds with 202.
+//! 4. The hub's session with the node sends the VM to the agent.
+//! 5. `plasmavmc_store::observe` records the agent's reports and publishes the VM's DNS name.
+//!
+//! Invariants:
+//!
+//! - No request reaches the store without a permission check, because `plasmavmc_vms::App` returns the store
+//!   to a handler only after one.
+//! - Every change is one transaction, guarded by the revisions that its decision was based on.
+//! - Any number of replicas may run.
+//! - A deleted VM's resources are freed only when its node reports it as gone in the VM's current epoch.
 
 mod background;
 mod health;

@@ -1,4 +1,4 @@
-//! From a configuration to a running server.
+//! Builds the server's components from its configuration and starts serving.
 
 use std::path::PathBuf;
 
@@ -20,67 +20,62 @@ use plasmavmc_vms::App;
 
 use crate::http;
 
-/// Why the server could not start or go on.
+/// An error that prevents the server from starting or stops it.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
-    /// The port is taken.
+    /// The listen address cannot be bound.
     #[error(transparent)]
     Bind(#[from] BindError),
-    /// The certificate cannot be used.
+    /// The TLS certificate cannot be loaded.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// Chainfire's addresses cannot be used.
+    /// The Chainfire endpoints are invalid.
     #[error("invalid Chainfire endpoints in the configuration")]
     Chainfire(#[from] chainfire_client::Error),
-    /// Rights cannot be checked.
+    /// The authorizer failed to start.
     #[error("cannot set up authorization")]
     Authorizer(#[from] StartError),
-    /// The folder of images cannot be used.
+    /// The image directory cannot be opened.
     #[error("cannot use the image directory in `{}`", path.display())]
     Images {
-        /// The data folder.
+        /// The server's data directory.
         path: PathBuf,
-        /// What the system said.
         source: std::io::Error,
     },
     /// The records cannot be prepared for `hearth cluster restore`.
     #[error("cannot continue the cluster restore")]
     Restore(#[source] hearth_service::error::ApiError),
-    /// The listener failed.
     #[error("the listener failed")]
     Serve(#[source] std::io::Error),
 }
 
-/// What a server is made of; tests make their own.
+/// The server's dependencies. [`run`] builds them from the configuration; tests supply their own.
 #[derive(Debug)]
 pub struct Parts {
-    /// Name of this process, which agents see.
+    /// The name of this process, as shown to agents.
     pub name: String,
-    /// Folder for images.
+    /// The data directory, which holds the images.
     pub data_dir: PathBuf,
-    /// Our certificate.
+    /// The server's TLS identity.
     pub identity: Identity,
-    /// The store.
     pub chainfire: Client,
-    /// Rights.
     pub authorizer: Authorizer,
-    /// PlasmaVMC's own settings.
     pub config: PlasmaConfig,
-    /// Where tests cut it off.
+    /// Fail points at which tests interrupt the server.
     pub fail_points: FailPoints,
-    /// The machine's address for others.
+    /// The address at which other hosts reach this one.
     pub address: Option<std::net::IpAddr>,
-    /// Aegis on this machine; the public one when absent.
+    /// The URL of Aegis on this host. If `None`, the public URL from `config` is used.
     pub own_aegis: Option<String>,
 }
 
 /// Runs the server until `tasks` stop.
 ///
 /// # Errors
-/// [`RunError`] when it cannot start.
+/// Fails if the server cannot start.
 pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
     Box::pin(async move {
-        // The port first: a taken one is said before anything else begins.
+        // Bind first, so that a port conflict is reported before anything else starts.
         let listener = Listener::bind_with(config.plasmavmc.listen, config.service.address).await?;
         let identity = Identity::load(&config.tls)?;
         let chainfire = Client::connect(&config.chainfire_client, Some(identity.clone()))?;
@@ -102,10 +97,10 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
     })
 }
 
-/// Serves on a listener that is bound already, until `tasks` stop.
+/// Serves on an already bound listener until `tasks` stop.
 ///
 /// # Errors
-/// [`RunError`] when the folder of images cannot be used or the listener fails.
+/// Fails if the image directory cannot be opened, a cluster restore cannot continue, or the listener fails.
 pub async fn serve(parts: Parts, listener: Listener, tasks: Tasks) -> Result<(), RunError> {
     let Parts {
         name,

@@ -1,4 +1,7 @@
-//! What the readers of all formats build. Their errors are clauses about the configuration file.
+//! The intermediate form of a VM that the parser of each configuration format builds.
+//!
+//! Parser errors are sentence fragments about the configuration file, such as "it has no `<os>`". The caller
+//! adds the context.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -10,20 +13,23 @@ use crate::detect::DiskFormat;
 const MAX_DEVICES: usize = 64;
 const MAX_WARNINGS: usize = 100;
 
+/// A parsed VM configuration whose disk files have not been located yet.
 #[derive(Debug, Default)]
 pub(crate) struct Definition {
     pub(crate) vm: Description,
-    /// By the name of the disk or firmware file. A disk without an entry is empty.
+    /// The file of each disk or firmware state, keyed by disk name. A disk without an entry is blank.
     pub(crate) files: BTreeMap<String, Reference>,
-    /// What keeps a disk from being read, by its name.
+    /// The reason why a disk cannot be read, keyed by disk name.
     pub(super) unreadable: BTreeMap<String, String>,
 }
 
+/// A file that the configuration refers to.
 #[derive(Clone, Debug)]
 pub(crate) struct Reference {
-    /// A path, or a volume of the source's storage.
+    /// A path, or a volume id in the storage of the source system.
     pub(crate) location: String,
-    /// A guest decides what its raw disk begins with, so a declared format is never probed.
+    /// The format that the configuration declares. It is never overridden by probing, because a guest
+    /// controls the first bytes of its raw disk and could imitate another format.
     pub(super) format: Option<DiskFormat>,
 }
 
@@ -36,10 +42,12 @@ impl Definition {
         }
     }
 
+    /// Warns that a setting or device is not carried over to the imported VM.
     pub(super) fn lose(&mut self, what: impl Display) {
         self.warn(&format!("not kept: {what}"));
     }
 
+    /// Records the file that holds the disk or firmware state called `name`.
     pub(super) fn refer(&mut self, name: &str, location: &str, format: Option<DiskFormat>) {
         self.files.insert(
             name.to_owned(),
@@ -50,8 +58,10 @@ impl Definition {
         );
     }
 
-    /// The bus for a controller, by its name in any of the formats. Those that Hearth lacks become `fallback`, or SATA where the
-    /// guest is unlikely to have a driver for that.
+    /// Maps a controller name from any of the supported formats to a bus.
+    ///
+    /// A controller that Hearth lacks is replaced, with a warning, by `fallback`. IDE disks and Windows
+    /// guests get SATA instead, because the guest is unlikely to have a driver for the fallback.
     pub(super) fn bus(&mut self, disk: &str, controller: &str, fallback: Bus) -> Bus {
         let instead = match controller.to_ascii_lowercase().as_str() {
             "virtio" => return Bus::Virtio,
@@ -92,7 +102,8 @@ impl Definition {
         Ok(())
     }
 
-    /// Makes the first of these that is a disk the root disk.
+    /// Makes the first disk named in `order` the root disk by moving it to the front. Names that are not
+    /// disks are skipped.
     pub(super) fn boot_from<'a>(&mut self, order: impl IntoIterator<Item = &'a str>) {
         let disks = &mut self.vm.disks;
         let Some(index) = order

@@ -1,30 +1,51 @@
-//! Brings UEFI variables and TPM state into the forms that a node's OVMF and swtpm read.
+//! Converts imported UEFI variables and TPM state to the formats that OVMF and swtpm on a node read.
 
 use crate::ImportError;
 use crate::bytes::{has, is_zero, le32, le64};
 
-/// No state is larger, although Proxmox's volumes can be.
+/// Upper bound on the size of a firmware state file. The Proxmox volume that holds the state can be larger.
 pub(super) const MAX_BYTES: u64 = 4 << 20;
-/// The variable stores of OVMF's 2 MB and 4 MB builds (`OvmfPkg/Include/Fdf/VarStore.fdf.inc`): the end of the variables, the
-/// offset of the fault-tolerant write header, and the size.
-const SMALL: (usize, usize, usize) = (0xe000, 0xf000, 0x2_0000);
-const LARGE: (usize, usize, usize) = (0x4_0000, 0x4_1000, 0x8_4000);
+
+/// The layout of an OVMF variable store (`OvmfPkg/Include/Fdf/VarStore.fdf.inc`).
+struct StoreLayout {
+    /// Offset at which the variable area ends.
+    variables_end: usize,
+    /// Offset of the fault-tolerant write header.
+    write_header_offset: usize,
+    size: usize,
+}
+
+/// The store of OVMF's 2 MB build.
+const SMALL: StoreLayout = StoreLayout {
+    variables_end: 0xe000,
+    write_header_offset: 0xf000,
+    size: 0x2_0000,
+};
+/// The store of OVMF's 4 MB build.
+const LARGE: StoreLayout = StoreLayout {
+    variables_end: 0x4_0000,
+    write_header_offset: 0x4_1000,
+    size: 0x8_4000,
+};
 const VOLUME_HEADER_BYTES: usize = 0x48;
 const FIRST_VARIABLE_AT: usize = 0x64;
 const VARIABLE_HEADER_BYTES: usize = 60;
+/// The value of a variable's state byte (`VAR_ADDED`) when the variable is valid and not deleted.
 const VARIABLE_ADDED: u8 = 0x3f;
 
-/// The store in the 4 MB layout, the only one that current distributions have. Empty if the volume was never written.
+/// Returns the variable store in the 4 MB layout, the only one that current distributions ship. The result is
+/// empty if the source volume was never written.
 pub(super) fn uefi_variables(bytes: &[u8]) -> Result<Vec<u8>, ImportError> {
     if is_zero(bytes) {
         return Ok(Vec::new());
     }
+    // The firmware volume header has the volume's length at 0x20 and its signature at 0x28.
     let store = le64(bytes, 0x20)
         .filter(|_| has(bytes, 0x28, b"_FVH"))
         .and_then(|size| bytes.get(..usize::try_from(size).ok()?));
     match store {
-        Some(store) if store.len() == LARGE.2 => Ok(store.to_vec()),
-        Some(store) if store.len() == SMALL.2 => Ok(enlarged(store)),
+        Some(store) if store.len() == LARGE.size => Ok(store.to_vec()),
+        Some(store) if store.len() == SMALL.size => Ok(enlarged(store)),
         _ => Err(ImportError::unusable(
             "the UEFI variables are truncated, or not those of OVMF",
             "copy them again, or import without them: --skip-disk efivars",
@@ -32,18 +53,20 @@ pub(super) fn uefi_variables(bytes: &[u8]) -> Result<Vec<u8>, ImportError> {
     }
 }
 
+/// Converts a store from the 2 MB layout to the 4 MB layout.
 fn enlarged(small: &[u8]) -> Vec<u8> {
-    let mut large = vec![0xff; LARGE.2];
-    large[..SMALL.0].copy_from_slice(&small[..SMALL.0]);
-    large[LARGE.1..][..32].copy_from_slice(&small[SMALL.1..][..32]);
-    // The volume's length, its number of blocks, and the size of the variables.
+    let mut large = vec![0xff; LARGE.size];
+    large[..SMALL.variables_end].copy_from_slice(&small[..SMALL.variables_end]);
+    large[LARGE.write_header_offset..][..32].copy_from_slice(&small[SMALL.write_header_offset..][..32]);
+    // Update the volume's length, its number of 4 KiB blocks, and the size of the variable area.
     for (at, value) in [
-        (0x20, LARGE.2),
-        (0x38, LARGE.2 >> 12),
-        (0x58, LARGE.0 - VOLUME_HEADER_BYTES),
+        (0x20, LARGE.size),
+        (0x38, LARGE.size >> 12),
+        (0x58, LARGE.variables_end - VOLUME_HEADER_BYTES),
     ] {
         large[at..at + 4].copy_from_slice(&(value as u32).to_le_bytes());
     }
+    // Recompute the checksum, so that the 16-bit words of the volume header sum to zero.
     large[0x32..0x34].fill(0);
     let words = large[..VOLUME_HEADER_BYTES]
         .as_chunks()
@@ -55,11 +78,12 @@ fn enlarged(small: &[u8]) -> Vec<u8> {
     large
 }
 
-/// Whether a platform key is enrolled, and enforcement is not switched off.
+/// Returns whether Secure Boot is active: a platform key is enrolled, and enforcement is not disabled.
 pub(super) fn has_secure_boot(store: &[u8]) -> bool {
     variable(store, "PK").is_some() && variable(store, "SecureBootEnable") != Some(&[0])
 }
 
+/// Returns the data of the valid variable called `name`.
 fn variable<'a>(store: &'a [u8], name: &str) -> Option<&'a [u8]> {
     let wanted: Vec<u8> = name
         .encode_utf16()
@@ -67,6 +91,8 @@ fn variable<'a>(store: &'a [u8], name: &str) -> Option<&'a [u8]> {
         .flat_map(u16::to_le_bytes)
         .collect();
     let mut at = FIRST_VARIABLE_AT;
+    // A variable is a header, a UTF-16 name and the data. The header has a start marker at offset 0, the
+    // state at 2, the name's length at 36 and the data's length at 40.
     while has(store, at, b"\xaa\x55") {
         let (name, rest) = store
             .get(at + VARIABLE_HEADER_BYTES..)?
@@ -80,7 +106,10 @@ fn variable<'a>(store: &'a [u8], name: &str) -> Option<&'a [u8]> {
     None
 }
 
-/// The file `tpm2-00.permall`. Proxmox has it as the first entry of swtpm's linear format (`swtpm_nvstore_linear.h`).
+/// Returns the contents of swtpm's `tpm2-00.permall` file, or nothing if the state was never written.
+///
+/// `bytes` is either that file or, from Proxmox, swtpm's linear format (`swtpm_nvstore_linear.h`) with the
+/// file as its first entry.
 pub(super) fn tpm_state(bytes: &[u8]) -> Result<Vec<u8>, ImportError> {
     let entry = || {
         bytes
@@ -93,7 +122,7 @@ pub(super) fn tpm_state(bytes: &[u8]) -> Result<Vec<u8>, ImportError> {
         Some(bytes)
     } {
         Some(state) if is_zero(state) => Ok(Vec::new()),
-        // Its header ends with the total length.
+        // The header of the state ends with the total length, which reveals a truncated copy.
         Some(state) if crate::bytes::be32(state, 6) == Some(state.len() as u64) => Ok(state.to_vec()),
         _ => Err(ImportError::unusable(
             "the TPM state is truncated, or not that of swtpm",

@@ -6,7 +6,8 @@ use super::xml::{self, attribute, child, elements, field, property};
 use super::{Bus, Definition, TPM_STATE, UEFI_VARIABLES, text};
 use crate::detect::DiskFormat;
 
-/// Elements that are read elsewhere, describe the source itself, or ask for what every VM here has.
+/// Elements that cause no "not kept" warning. They are parsed elsewhere, only concern the source host, or
+/// request something that every Hearth VM has.
 const SILENT: &str = "name uuid hwuuid genid title description metadata memory currentMemory vcpu os features clock devices pm resource \
     seclabel on_poweroff on_reboot on_crash emulator controller console input graphics video audio memballoon rng watchdog panic";
 const MAX_DEVICES: usize = 1024;
@@ -114,7 +115,7 @@ pub(super) fn parse(text: &str) -> Result<Definition, String> {
     Ok(it)
 }
 
-/// `KB` is 1000 bytes; `k` and `KiB` are 1024.
+/// Parses a memory size element into bytes. `KB` is 1000 bytes; `k` and `KiB` are 1024.
 fn memory(node: Node<'_, '_>) -> Result<u64, String> {
     let number = node.text().unwrap_or_default().trim();
     let unit = attribute(node, "unit").unwrap_or("KiB");
@@ -166,6 +167,7 @@ fn firmware(it: &mut Definition, os: Node<'_, '_>) -> Result<(), String> {
     Ok(())
 }
 
+/// Returns the path or volume name in the node's `<source>` element.
 fn location<'a>(node: Node<'a, '_>) -> Option<&'a str> {
     ["file", "dev", "volume", "name", "dir"]
         .into_iter()
@@ -182,6 +184,7 @@ fn add_disk(
         "cdrom" => it.add_cdrom(location(disk)),
         "floppy" => it.lose(format!("the floppy drive {name}")),
         _ => {
+            // Encrypted and sliced disks cannot be read directly, whatever their format.
             let layer = ["encryption", "slices"]
                 .into_iter()
                 .find(|layer| elements(disk, layer).next().is_some());
@@ -216,7 +219,8 @@ fn add_disk(
                     .find(is_its)
                     .and_then(|node| attribute(node, "model"))
                     .unwrap_or("lsilogic");
-                // Without a serial number, this name is in the guest's `/dev/disk/by-id`.
+                // A disk without a serial number appears in the guest's `/dev/disk/by-id` under QEMU's drive
+                // name. Using that name as the serial number preserves the path.
                 serial = serial
                     .or_else(|| child(disk, "address").map(|_| format!("drive-scsi{}", address.join("-"))));
             }

@@ -1,4 +1,4 @@
-//! Finds the files that a configuration names, on the user's own computer.
+//! Locates the files that a VM configuration refers to, on the user's computer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -9,18 +9,22 @@ use crate::appliance::{base_name, is_named};
 use crate::archive::Member;
 use crate::{ImportError, local, manifest};
 
-/// Where the CLI finds a VM's files. Disks go by their names in the source; `efivars` and `tpm` are the firmware's files.
+/// Options that tell the CLI where to find a VM's files.
+///
+/// Disks are identified by their names on the source system. The names `efivars` and `tpm` identify the
+/// firmware state files.
 #[derive(Clone, Debug, Default)]
 pub struct Lookup {
-    /// Searched before the directory of the configuration.
+    /// Directories to search before the one that holds the configuration file.
     pub directories: Vec<PathBuf>,
-    /// Files that replace those of the configuration.
+    /// Files to use instead of those in the configuration, keyed by disk name.
     pub files: BTreeMap<String, PathBuf>,
-    /// Disks to leave out.
+    /// Names of the disks to leave out.
     pub skipped: BTreeSet<String>,
 }
 
 impl Lookup {
+    /// Returns the search directories, followed by the directory of the configuration file `source`.
     pub(super) fn roots(&self, source: &Path) -> Vec<PathBuf> {
         self.directories
             .iter()
@@ -29,7 +33,11 @@ impl Lookup {
             .collect()
     }
 
-    /// `location` is a path on any system, or a Proxmox volume, `STORAGE:NAME`.
+    /// Finds the file for `location`, which is a Unix or Windows path, or a Proxmox volume id
+    /// (`STORAGE:NAME`).
+    ///
+    /// The search order is: the search directories, Proxmox's storage (if `source` is in `/etc/pve`), the
+    /// directory of `source`, and `location` itself if it is absolute.
     pub(super) fn find(&self, source: &Path, location: &str) -> Option<PathBuf> {
         let relative = location
             .split_once(':')
@@ -58,7 +66,11 @@ impl Lookup {
             .or_else(|| Some(PathBuf::from(location)).filter(|path| path.is_absolute() && is_disk(path)))
     }
 
-    /// A file beside the configuration may be an old copy, and the one at its path may be another VM's.
+    /// Fails if `location` exists on this computer but is not the file that was found, unless that file is in
+    /// one of the user's search directories.
+    ///
+    /// Either could be wrong: a file next to the configuration may be an old copy, and the file at the
+    /// configured path may belong to another VM.
     pub(super) fn check_unambiguous(&self, location: &str, found: &Path) -> Result<(), ImportError> {
         let named = Path::new(location);
         let is_chosen = self
@@ -82,7 +94,8 @@ impl Lookup {
         Ok(())
     }
 
-    /// The files that belong to a loose OVF descriptor.
+    /// Returns the files of an OVF package that is not packed into an OVA: the descriptor, its manifest, and
+    /// the files that it references.
     pub(super) fn package(&self, descriptor: &Path, text: &str) -> Result<Vec<Member>, ImportError> {
         let references = ovf::references(text);
         let roots = self.roots(descriptor);
@@ -119,6 +132,7 @@ impl Lookup {
     }
 }
 
+/// Asks Proxmox's storage manager for the path of a volume.
 fn proxmox_path(volume: &str) -> Option<PathBuf> {
     let output = Command::new("pvesm").args(["path", volume]).output().ok()?;
     Some(PathBuf::from(String::from_utf8(output.stdout).ok()?.trim()))

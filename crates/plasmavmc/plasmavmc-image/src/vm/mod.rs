@@ -1,4 +1,4 @@
-//! Whole VMs of other systems.
+//! Import and export of whole VMs in the formats of other hypervisors.
 //!
 //! ```text
 //! proxmox.rs, libvirt.rs, vmx.rs, ovf.rs -> Definition -> source.rs (lookup.rs, vma.rs, firmware.rs) -> Stream -> a node
@@ -29,67 +29,56 @@ pub use ova_writer::OvaWriter;
 pub use source::Source;
 pub use stream::{Part, Stream};
 
-/// The names of the firmware's files, beside those of the disks.
+/// Pseudo disk names for the firmware state files. They share a namespace with the names of the VM's disks.
 const UEFI_VARIABLES: &str = "efivars";
 const TPM_STATE: &str = "tpm";
 
-/// A VM in the terms of the devices that Hearth has.
+/// A VM's configuration, expressed with the devices that Hearth supports.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Description {
-    /// Its name in the source; any text.
+    /// The VM's name on the source system. It may be any text.
     pub name: String,
-    /// Virtual CPUs.
     pub vcpus: Option<u32>,
-    /// Memory.
     pub memory_bytes: Option<u64>,
-    /// UEFI firmware.
     pub uefi: bool,
-    /// Secure Boot.
     pub secure_boot: bool,
-    /// A TPM.
     pub tpm: bool,
-    /// The guest is Windows.
     pub windows: bool,
-    /// The SMBIOS UUID, as the guest prints it.
+    /// The SMBIOS UUID, in the byte order that the guest displays.
     pub uuid: Option<String>,
     /// The number of CD-ROM drives.
     pub cdrom_drives: u8,
-    /// The boot disk first.
+    /// The disks, starting with the boot disk.
     pub disks: Vec<Disk>,
-    /// Its network cards.
     pub nics: Vec<Nic>,
     /// The size of OVMF's variable store; 0 if there is none.
     pub uefi_variables_bytes: u64,
     /// The size of swtpm's state; 0 if there is none.
     pub tpm_state_bytes: u64,
-    /// What is not kept.
+    /// Messages about settings and devices that the import drops or changes.
     pub warnings: Vec<String>,
 }
 
 /// A disk of a VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Disk {
-    /// Its name in the source, such as `scsi0`.
+    /// The disk's name on the source system, such as `scsi0`.
     pub name: String,
-    /// Its bus.
     pub bus: Bus,
     /// The serial number that the guest sees.
     pub serial: Option<String>,
-    /// Its size.
     pub size_bytes: u64,
 }
 
 /// A network card of a VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Nic {
-    /// Its name in the source, such as `net0`.
+    /// The NIC's name on the source system, such as `net0`.
     pub name: String,
-    /// Its model.
     pub model: Model,
-    /// Its MAC address.
     pub mac: Option<String>,
-    /// Its bridge or network in the source, followed by `.VLAN` if it is tagged.
+    /// The bridge or network on the source system, followed by `.VLAN` if the NIC is tagged.
     pub network: String,
 }
 

@@ -1,4 +1,7 @@
-//! The OVF descriptor of an exported VM. Devices are those that VMware and VirtualBox know; attributes of our own name the real ones.
+//! Generates the OVF descriptor of an exported VM.
+//!
+//! The descriptor lists only devices that VMware and VirtualBox support. Attributes in the `hearth:`
+//! namespace record the VM's real devices.
 
 use std::collections::BTreeSet;
 
@@ -6,10 +9,10 @@ use super::{Bus, Description, Model};
 
 const CIM: &str = "http://schemas.dmtf.org/wbem/wscim/1/cim-schema/2/CIM";
 const VMDK: &str = "http://www.vmware.com/interfaces/specifications/vmdk.html#streamOptimized";
-/// A SCSI controller has this id itself.
+/// The SCSI id of the controller itself, which no disk may use.
 const SCSI_INITIATOR: usize = 7;
 
-/// The disks, then the UEFI variables.
+/// Returns the name of the OVA member at `index`. The disks come first, then the UEFI variables.
 pub(super) fn file_name(vm: &Description, index: usize) -> String {
     if index < vm.disks.len() {
         format!("{}-disk{}.vmdk", vm.name, index + 1)
@@ -24,13 +27,14 @@ fn escape(text: &str) -> String {
         .replace('"', "&quot;")
 }
 
+/// Formats a `hearth:` attribute with a leading space, or returns an empty string if there is no value.
 fn extension(name: &str, value: Option<&str>) -> String {
     value
         .map(|value| format!(r#" hearth:{name}="{}""#, escape(value)))
         .unwrap_or_default()
 }
 
-/// `sizes` are those of the files.
+/// Returns the descriptor's XML. `sizes` holds the size of each member file, in the order of [`file_name`].
 pub(super) fn descriptor(vm: &Description, sizes: &[u64]) -> String {
     let file = |(index, size)| {
         format!(
@@ -102,10 +106,12 @@ pub(super) fn descriptor(vm: &Description, sizes: &[u64]) -> String {
     )
 }
 
+/// The `<Item>` elements of the virtual hardware section.
 struct Items(Vec<String>);
 
 impl Items {
-    /// Returns its instance id. The schema wants the fields in alphabetical order.
+    /// Appends an item and returns its instance id. The fields are sorted because the schema requires
+    /// alphabetical order.
     fn add(&mut self, name: &str, resource_type: &str, attributes: &str, fields: &[(&str, &str)]) -> String {
         let id = (self.0.len() + 1).to_string();
         let mut all = [
@@ -129,6 +135,8 @@ impl Items {
     }
 }
 
+/// Builds the VM's devices. The numeric strings are `ResourceType` values of
+/// `CIM_ResourceAllocationSettingData`.
 fn items(vm: &Description) -> Items {
     let mut items = Items(Vec::new());
     items.add(
@@ -144,7 +152,8 @@ fn items(vm: &Description) -> Items {
         "",
         &[("AllocationUnits", "byte * 2^20"), ("VirtualQuantity", &mib)],
     );
-    // One controller for all disks keeps their order. Windows has no driver for LSI's.
+    // All disks share one controller, which preserves their order. Windows gets SATA because it has no driver
+    // for the LSI Logic controller.
     let (kind, subtype) = match vm.disks.first().map(|disk| disk.bus) {
         Some(Bus::Pvscsi) => ("6", "VirtualSCSI"),
         Some(Bus::Virtio | Bus::Scsi) if !vm.windows => ("6", "lsilogic"),

@@ -10,24 +10,30 @@ use super::vmdk_writer::VmdkWriter;
 use super::{Description, Part};
 use crate::bytes::SECTOR;
 
-/// An OVA that is being written. The descriptor comes first but has the files' sizes, so it is filled in last.
+/// Writes an OVA file incrementally.
+///
+/// The descriptor must be the first member, but it contains the sizes of the other members. Space is
+/// therefore reserved for it, and it is written at the end.
 #[derive(Debug)]
 pub struct OvaWriter {
     tar: Tar,
     vm: Description,
     parts: Vec<Part>,
-    /// Of the finished files.
+    /// Sizes of the members that are complete.
     sizes: Vec<u64>,
     disk: Option<VmdkWriter>,
     variables: Vec<u8>,
+    /// Space reserved for the descriptor: its length with the largest possible member sizes.
     descriptor_bytes: usize,
 }
 
+/// A tar writer that writes each member's header after its data, once the size is known.
 #[derive(Debug)]
 struct Tar {
     file: File,
-    /// Where the header of the open member belongs.
+    /// Offset of the current member's header.
     start: u64,
+    /// Bytes written to the current member so far.
     length: u64,
     hash: Sha256,
     manifest: String,
@@ -46,7 +52,8 @@ impl Tar {
         Ok(())
     }
 
-    /// Ends the member with `rest`, and returns its size.
+    /// Appends `rest` to the current member, writes its header, adds it to the manifest, and returns its
+    /// size.
     fn close(&mut self, name: &str, rest: &[u8]) -> io::Result<u64> {
         self.append(rest)?;
         let mut header = tar::Header::new_ustar();
@@ -65,7 +72,7 @@ impl Tar {
 }
 
 impl OvaWriter {
-    /// Begins in an empty file.
+    /// Creates a writer for `file`, which must be empty.
     #[must_use]
     pub fn new(file: File, vm: Description) -> Self {
         let parts = vm.parts();
@@ -89,16 +96,16 @@ impl OvaWriter {
         }
     }
 
-    /// The length of the file so far.
+    /// Returns the number of bytes in the file so far.
     #[must_use]
     pub const fn file_bytes(&self) -> u64 {
         self.tar.start + self.tar.length
     }
 
-    /// Takes the next piece of the stream, at a multiple of 64 KiB.
+    /// Writes the next chunk of the VM stream. `offset` must be a multiple of 64 KiB.
     ///
     /// # Errors
-    /// If it is out of order, or the file cannot be written.
+    /// Fails if the chunk is out of order or the file cannot be written.
     pub fn write(&mut self, offset: u64, data: &[u8]) -> io::Result<()> {
         let holds =
             |part: &Part| part.start <= offset && offset + data.len() as u64 <= part.start + part.size_bytes;
@@ -111,6 +118,7 @@ impl OvaWriter {
             index.ok_or_else(|| io::Error::other(format!("the data at byte {offset} belongs to no disk")))?;
         self.close_disks_before(index)?;
         let part = self.parts[index];
+        // The part after the last disk holds the UEFI variables, which are buffered until `finish`.
         if index == self.vm.disks.len() {
             self.variables.resize((offset - part.start) as usize, 0);
             return self.variables.write_all(data);
@@ -119,6 +127,8 @@ impl OvaWriter {
         self.tar.append(&disk.write(offset - part.start, data)?)
     }
 
+    /// Completes the members of the first `count` disks. A disk that received no data is written as an empty
+    /// vmdk.
     fn close_disks_before(&mut self, count: usize) -> io::Result<()> {
         for index in self.sizes.len()..count {
             let disk = self
@@ -131,10 +141,10 @@ impl OvaWriter {
         Ok(())
     }
 
-    /// Completes the file, which is not synced yet.
+    /// Completes the OVA and returns the file. The caller must sync it.
     ///
     /// # Errors
-    /// If it cannot be written.
+    /// Fails if the file cannot be written.
     pub fn finish(mut self) -> io::Result<File> {
         self.close_disks_before(self.vm.disks.len())?;
         let Self {
@@ -148,6 +158,7 @@ impl OvaWriter {
             variables.resize(vm.uefi_variables_bytes as usize, 0);
             sizes.push(tar.close(&file_name(&vm, sizes.len()), &variables)?);
         }
+        // Write the descriptor into the space reserved at offset 0, then return to the end for the manifest.
         let mut text = descriptor(&vm, &sizes).into_bytes();
         text.resize(self.descriptor_bytes, b' ');
         let end = std::mem::take(&mut tar.start);
@@ -155,6 +166,7 @@ impl OvaWriter {
         tar.start = end;
         let manifest = tar.manifest.clone();
         tar.close(&format!("{}.mf", vm.name), manifest.as_bytes())?;
+        // A tar archive ends with two zero blocks.
         tar.file.set_len(tar.start + 2 * SECTOR)?;
         Ok(tar.file)
     }

@@ -20,7 +20,7 @@ pub(crate) fn is_descriptor(text: &str) -> bool {
     text.trim_start().starts_with('<') && text.contains("Envelope") && text.contains("VirtualSystem")
 }
 
-/// The files that a descriptor lists, with their sizes or 0.
+/// Returns the name and size of each file that a descriptor lists. The size is 0 if the descriptor omits it.
 pub(crate) fn references(text: &str) -> Vec<(String, u64)> {
     let Ok(document) = xml::parse(text) else {
         return Vec::new();
@@ -92,7 +92,8 @@ pub(crate) fn parse(text: &str) -> Result<Definition, String> {
     Ok(it)
 }
 
-/// The items of the default deployment option, without those that only state a range.
+/// Returns the hardware items of the default deployment option, excluding items that only give a minimum or
+/// maximum.
 fn default_items<'a, 'i>(root: Node<'a, 'i>, hardware: Node<'a, 'i>) -> Vec<Node<'a, 'i>> {
     let options: Vec<_> = elements(root, "DeploymentOptionSection")
         .take(1)
@@ -115,6 +116,7 @@ fn default_items<'a, 'i>(root: Node<'a, 'i>, hardware: Node<'a, 'i>) -> Vec<Node
     hardware.children().filter(applies).collect()
 }
 
+/// Reads the firmware, TPM and guest OS settings from the VMware and VirtualBox extensions.
 fn firmware(system: Node<'_, '_>) -> Description {
     let vmware = |key: &str, value: &str| {
         let is = |node, name, text: &str| {
@@ -153,7 +155,7 @@ fn firmware(system: Node<'_, '_>) -> Description {
 
 fn add_nic(it: &mut Definition, system: Node<'_, '_>, item: Node<'_, '_>) -> Result<(), String> {
     let index = it.vm.nics.len();
-    // VirtualBox has the address and the real model only in its own section.
+    // VirtualBox records the MAC address and the real NIC model only in its vendor section.
     let adapter = elements(system, "Adapter")
         .filter(|adapter| attribute(*adapter, "enabled") == Some("true"))
         .nth(index);
@@ -173,7 +175,7 @@ fn add_nic(it: &mut Definition, system: Node<'_, '_>, item: Node<'_, '_>) -> Res
     )
 }
 
-/// Follows a reference such as `ovf:/disk/vmdisk1` or `ovf:/file/file1`.
+/// Adds the disk that `item` refers to with a reference such as `ovf:/disk/vmdisk1` or `ovf:/file/file1`.
 fn add_disk(
     it: &mut Definition,
     root: Node<'_, '_>,
@@ -194,12 +196,14 @@ fn add_disk(
         }
         file = attribute(disk, "fileRef");
         let capacity = attribute(disk, "capacity").unwrap_or_default();
+        // The capacity may be a `${key}` reference to a product property.
         let key = capacity.strip_prefix("${").and_then(|key| key.strip_suffix('}'));
         let property = key.and_then(|key| attribute(find("Property", "key", key)?, "value"));
         let declared = size(
             property.unwrap_or(capacity),
             attribute(disk, "capacityAllocationUnits").unwrap_or("byte"),
         );
+        // The declared capacity matters only for a blank disk. Otherwise the size comes from the disk's file.
         size_bytes = if file.is_some() { 0 } else { declared? };
     }
     if let Some(file) = file {
@@ -228,7 +232,8 @@ fn add_disk(
     it.add_disk(&name, bus, attribute(item, "serial"), size_bytes)
 }
 
-/// A quantity in programmatic units (DSP0004), such as `byte * 2^20`, or in the words of older exporters.
+/// Converts a quantity to bytes. `units` is a programmatic unit (DSP0004) such as `byte * 2^20`, or a word
+/// such as `MegaBytes` from older exporters.
 fn size(quantity: &str, units: &str) -> Result<u64, String> {
     let plain = units.replace(' ', "").to_ascii_lowercase();
     let power = |base: u64, exponent: &str| base.checked_pow(exponent.parse().ok()?);

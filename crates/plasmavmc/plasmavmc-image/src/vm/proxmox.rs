@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 use super::{Bus, Definition, TPM_STATE, UEFI_VARIABLES, text};
 use crate::detect::DiskFormat;
 
-/// In Proxmox's default boot order.
+/// Drive key prefixes, in Proxmox's default boot order.
 const DRIVES: [&str; 4] = ["ide", "scsi", "virtio", "sata"];
 const NIC_MODELS: [&str; 7] = ["virtio", "e1000", "vmxnet3", "rtl8139", "pcnet", "ne2k_", "i8255"];
-/// Settings that are read with others, describe the source itself, or ask for what every VM here has.
+/// Keys that cause no "not kept" warning. They are parsed together with other keys, only concern the source
+/// host, or request something that every Hearth VM has.
 const SILENT: &str = "agent balloon boot bootdisk cores digest hotplug meta numa onboot ostype parent rng0 scsihw serial0 smp sockets vcpus vmgenid";
 
 pub(super) fn is_configuration(text: &str) -> bool {
@@ -21,7 +22,8 @@ pub(super) fn is_configuration(text: &str) -> bool {
     })
 }
 
-/// A property string, `VALUE,KEY=VALUE`, whose bare value has the key `default`.
+/// Parses a property string of the form `VALUE,KEY=VALUE`. A value without a key is stored under the key
+/// `default`.
 fn properties<'a>(value: &'a str, default: &'a str) -> BTreeMap<&'a str, &'a str> {
     let parts = value.split(',').map(str::trim).filter(|part| !part.is_empty());
     parts
@@ -33,6 +35,7 @@ fn properties<'a>(value: &'a str, default: &'a str) -> BTreeMap<&'a str, &'a str
 pub(super) fn parse(text: &str) -> Result<Definition, String> {
     let mut it = Definition::default();
     let mut settings = BTreeMap::new();
+    // The current configuration ends at the first `[section]`. Sections hold snapshots and pending changes.
     let mut is_current = true;
     for (number, line) in text::lines(text) {
         if let Some(section) = line.strip_prefix('[').and_then(|line| line.strip_suffix(']')) {
@@ -125,13 +128,14 @@ fn apply(it: &mut Definition, key: &str, value: &str, scsi: &str) -> Result<(), 
         (_, "scsi") => add_drive(it, key, value, scsi)?,
         (_, kind) if DRIVES.contains(&kind) => add_drive(it, key, value, kind)?,
         _ if SILENT.split(' ').any(|silent| silent == key) => {}
-        // These may hold secrets.
+        // These values may contain secrets, so the warning names only the key.
         ("cipassword" | "sshkeys" | "args" | "description", _) => it.lose(format!("`{key}`")),
         _ => it.lose(format!("`{key}: {value:.100}`")),
     }
     Ok(())
 }
 
+/// Records the volume in a drive's property string as the file for `name`, and returns the parsed properties.
 fn refer<'a>(it: &mut Definition, name: &str, value: &'a str) -> Result<BTreeMap<&'a str, &'a str>, String> {
     let drive = properties(value, "file");
     let volume = drive
@@ -173,7 +177,8 @@ fn add_drive(it: &mut Definition, key: &str, value: &str, controller: &str) -> R
     }) {
         it.lose(format!("`{option}` of {key}"));
     }
-    // Without a serial number, the drive's name is in the guest's `/dev/disk/by-id`.
+    // A SCSI disk without a serial number appears in the guest's `/dev/disk/by-id` under QEMU's drive name.
+    // Using that name as the serial number preserves the path.
     let serial = drive.get("serial").map(|serial| {
         percent_encoding::percent_decode_str(serial)
             .decode_utf8_lossy()
@@ -189,7 +194,7 @@ fn add_drive(it: &mut Definition, key: &str, value: &str, controller: &str) -> R
     )
 }
 
-/// It only serves to notice a truncated raw file.
+/// Parses a size such as `32G`. The result is only used to detect a truncated raw file.
 fn size(text: &str) -> Option<u64> {
     let unit = ['K', 'M', 'G', 'T']
         .into_iter()
@@ -201,6 +206,7 @@ fn size(text: &str) -> Option<u64> {
 
 fn add_nic(it: &mut Definition, key: &str, value: &str) -> Result<(), String> {
     let mut nic = properties(value, "model");
+    // The model is either `model=virtio` or the key of the shorthand `virtio=MAC`.
     let short = nic
         .keys()
         .copied()

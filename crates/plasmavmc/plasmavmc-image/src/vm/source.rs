@@ -1,4 +1,5 @@
-//! Recognises a VM's file by its content, and matches its configuration with the data of its disks.
+//! Detects the format of a VM file from its content, and pairs each disk in its configuration with the disk's
+//! data.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -20,18 +21,25 @@ use crate::{ImportError, Options, appliance, foreign, qcow2, volume};
 
 const FORMATS: &str = "give a vzdump .vma, a Proxmox .conf, a libvirt .xml, a .vmx, an .ovf or an .ova; `hearth image import` takes single disks";
 
-/// Where the files of a configuration are.
+/// Where the disk files of a configuration are stored.
 enum Container {
+    /// Inside a Proxmox backup archive.
     Vma(vma::Header),
+    /// In an OVF package, with the members listed by name.
     Package(Vec<(String, Unpacked)>),
-    /// VMX files are downloaded with appliances, so they may name only files beside them.
+    /// Next to a VMX file. VMX files come with downloaded appliances and are untrusted, so their disks must
+    /// be in that directory or a search directory.
     Directory,
+    /// Anywhere on this host, for a libvirt or Proxmox configuration.
     Host,
 }
 
+/// How the data of one disk or firmware file is read.
 enum Input {
+    /// A device of the VMA archive, by id.
     VmaDevice(u8),
     Local(LocalDisk),
+    /// Extents of a file in the work directory.
     Mapped(Vec<Extent>),
 }
 
@@ -41,7 +49,7 @@ pub struct Source<'a> {
     path: PathBuf,
     lookup: Option<&'a Lookup>,
     definition: Definition,
-    /// With their sizes, by the name of the disk or firmware file.
+    /// The input and size in bytes of each disk or firmware file, keyed by disk name.
     inputs: BTreeMap<String, (Input, u64)>,
 }
 
@@ -51,6 +59,7 @@ impl std::fmt::Debug for Source<'_> {
     }
 }
 
+/// Returns a function that turns a parser's error text into an [`ImportError`] about a file of this `kind`.
 fn invalid(kind: &'static str) -> impl Fn(String) -> ImportError {
     move |why| {
         ImportError::unusable(
@@ -61,10 +70,12 @@ fn invalid(kind: &'static str) -> impl Fn(String) -> ImportError {
 }
 
 impl<'a> Source<'a> {
+    /// Reads the VM configuration at `path` and locates its disks.
+    ///
     /// Without `lookup`, the file must be a VMA or OVA in the work directory, and no other file is opened.
     ///
     /// # Errors
-    /// If it is not a VM, or a part of it is missing or damaged.
+    /// Fails if the file is not a VM, or if part of the VM is missing or damaged.
     pub fn open(
         path: &Path,
         options: &'a Options<'a>,
@@ -96,13 +107,14 @@ impl<'a> Source<'a> {
         Ok(source)
     }
 
-    /// The VM. [`Self::load`] adds what the firmware's files say.
+    /// Returns the VM's description. The fields that depend on the firmware state files are filled in by
+    /// [`Self::load`].
     #[must_use]
     pub const fn description(&self) -> &Description {
         &self.definition.vm
     }
 
-    /// The user's files that will be read, each with the name of its disk.
+    /// Returns the disk name and path of each user file that will be read. Scratch files are excluded.
     #[must_use]
     pub fn files(&self) -> Vec<(&str, &Path)> {
         let mut files = Vec::new();
@@ -115,6 +127,7 @@ impl<'a> Source<'a> {
         files
     }
 
+    /// Detects the file's format, unpacking it if necessary, and parses the configuration.
     fn read(&self) -> Result<(Definition, Container), ImportError> {
         if let Some(header) = vma::header(&self.path)? {
             let text = header
@@ -193,6 +206,8 @@ impl<'a> Source<'a> {
         }
     }
 
+    /// Applies the user's replacement files and skipped disks to the definition. Fails if a disk that cannot
+    /// be read is neither replaced nor skipped.
     fn apply_lookup(&mut self) -> Result<(), ImportError> {
         let it = &mut self.definition;
         if !it.vm.uefi {
@@ -255,6 +270,7 @@ impl<'a> Source<'a> {
         Ok(())
     }
 
+    /// Locates the data of the disk `name` and returns it with its size, or `None` if it is missing.
     fn find(
         &self,
         container: &mut Container,
@@ -301,7 +317,9 @@ impl<'a> Source<'a> {
                 if let (Container::Host, Some(lookup)) = (&*container, self.lookup) {
                     lookup.check_unambiguous(&reference.location, &path)?;
                 }
-                // Only a format that the source's host has declared can be trusted with references.
+                // A disk may refer to other files, such as a backing file. Those may be outside `roots` only
+                // if the source host's configuration declares the format; a probed format could have been
+                // forged by the guest.
                 let is_trusted = matches!(container, Container::Host) && reference.format.is_some();
                 let own = matches!(container, Container::Host).then(|| path.clone());
                 let roots = Vec::from_iter(roots.into_iter().chain(own));
@@ -312,6 +330,7 @@ impl<'a> Source<'a> {
         Ok(Some((Input::Local(disk), size)))
     }
 
+    /// Validates a member of an OVF package and returns it as an input, with its size.
     fn member(&self, name: &str, file: Unpacked, roots: &[PathBuf]) -> Result<(Input, u64), ImportError> {
         if let (Content::Data(_), Some(format)) = (
             file.content,
@@ -347,6 +366,8 @@ impl<'a> Source<'a> {
         Ok((Input::Local(disk), size))
     }
 
+    /// Handles a disk whose data was not found. A VMA may exclude disks other than the root disk; any other
+    /// missing disk is an error.
     fn handle_missing(
         &mut self,
         container: &Container,
@@ -369,6 +390,7 @@ impl<'a> Source<'a> {
         ))
     }
 
+    /// Validates the located disks, records their real sizes, and adds the remaining warnings.
     fn complete(&mut self) -> Result<(), ImportError> {
         let it = &mut self.definition;
         let mut files = BTreeSet::new();
@@ -391,7 +413,8 @@ impl<'a> Source<'a> {
                     };
                     return Err(short.in_file(&path.display()));
                 }
-                // A member of a RAID can begin with a partition table larger than itself, so a known size decides.
+                // A RAID member can start with a partition table that describes more than the member's size,
+                // so the table is checked only if the file's size differs from the configured size.
                 if local.format == DiskFormat::Raw && *size != disk.size_bytes {
                     local::check_raw(path).map_err(|error| error.in_file(&path.display()))?;
                 }
@@ -422,10 +445,11 @@ impl<'a> Source<'a> {
         Ok(())
     }
 
-    /// Extracts and converts what cannot be read in place. The stream needs the work directory.
+    /// Extracts or converts the disks that cannot be read in place, and returns the final description and the
+    /// data stream. The work directory must exist until the stream has been read.
     ///
     /// # Errors
-    /// If the data is damaged.
+    /// Fails if the data is damaged.
     pub fn load(self) -> Result<(Description, Stream), ImportError> {
         let mut stream = Stream::default();
         for (_, path) in self.files() {
@@ -488,7 +512,8 @@ impl<'a> Source<'a> {
     }
 }
 
-/// The format of a file that the user gives for a disk, which may be a copy or a conversion.
+/// Returns the format of a replacement file that the user supplies for a disk. The file may be a copy or a
+/// conversion, so its extension takes precedence over the declared format.
 fn replacement_format(path: &Path, declared: Option<DiskFormat>) -> Result<Option<DiskFormat>, ImportError> {
     match (local::format_by_ending(path), declared) {
         (None, _) if !path.is_file() => Ok(declared),
@@ -507,7 +532,7 @@ fn replacement_format(path: &Path, declared: Option<DiskFormat>) -> Result<Optio
     }
 }
 
-/// Calls a scratch file by the name of its archive member.
+/// Replaces the path of a scratch file in an error message with the name of its archive member.
 fn renamed(mut error: ImportError, scratch: &Path, name: &str) -> ImportError {
     if let ImportError::Source { message, .. } = &mut error {
         *message = message.replace(&*scratch.to_string_lossy(), name);
@@ -515,6 +540,7 @@ fn renamed(mut error: ImportError, scratch: &Path, name: &str) -> ImportError {
     error
 }
 
+/// Reads a firmware state file into memory, up to the maximum state size.
 fn read_state(extents: Vec<Extent>, size: u64) -> Result<Vec<u8>, ImportError> {
     let mut stream = Stream::default();
     let mut bytes = Vec::new();

@@ -1,10 +1,11 @@
-//! The VM stream, in which a VM travels between the CLI and a server.
+//! The VM stream: the format in which a VM is transferred between the CLI and a server.
 //!
 //! ```text
 //! "HEARTHVM" description as JSON | each disk | UEFI variables | TPM state
 //! ```
 //!
-//! Each part begins at a multiple of 1 MiB, and the gaps are zero. On the wire, the whole has the sparse encoding.
+//! Each part starts at a multiple of 1 MiB, and the gaps are zero-filled. On the wire, the whole stream uses
+//! the sparse encoding.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
@@ -21,26 +22,26 @@ const ALIGNMENT: u64 = 1 << 20;
 const MAX_DISK_BYTES: u64 = 1 << 50;
 const MAX_ENTRIES: usize = 128;
 
-/// The place of a disk or firmware file in the stream.
+/// The location of a disk or firmware file in the stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Part {
-    /// Its offset.
+    /// Offset in the stream.
     pub start: u64,
-    /// Its size; 0 for a firmware file that the VM does not have.
+    /// 0 for a firmware file that the VM does not have.
     pub size_bytes: u64,
 }
 
 impl Description {
-    /// The first bytes of the stream.
+    /// Returns the stream header: the magic bytes, followed by the description as JSON.
     #[must_use]
     pub fn header(&self) -> Vec<u8> {
         [MAGIC, serde_json::json!(self).to_string().as_bytes()].concat()
     }
 
-    /// Reads [`Self::header`], which zeros may follow.
+    /// Parses the output of [`Self::header`], which may be followed by zero padding.
     ///
     /// # Errors
-    /// If it is none, or has impossible sizes.
+    /// Fails if the bytes are not a header, or if a size or device count is out of range.
     pub fn from_header(bytes: &[u8]) -> Result<Self, ImportError> {
         let damaged = |why: &dyn std::fmt::Display| ImportError::damaged("VM stream", why);
         let json = bytes
@@ -61,7 +62,7 @@ impl Description {
             .ok_or_else(|| damaged(&"it has no disk, or a part of an impossible size"))
     }
 
-    /// The disks, then the UEFI variables, then the TPM state.
+    /// Returns the parts in stream order: the disks, the UEFI variables, and the TPM state.
     #[must_use]
     pub fn parts(&self) -> Vec<Part> {
         let sizes = self
@@ -78,7 +79,7 @@ impl Description {
         sizes.map(place).collect()
     }
 
-    /// The length of the stream.
+    /// Returns the total length of the stream.
     #[must_use]
     pub fn stream_bytes(&self) -> u64 {
         self.parts()
@@ -87,12 +88,14 @@ impl Description {
     }
 }
 
-/// A range of a disk, and where a file has it.
+/// A byte range of a disk and the file location that holds it.
 #[derive(Clone, Debug)]
 pub(crate) struct Extent {
+    /// Offset in the disk, or in the stream once the extent is queued.
     pub(crate) start: u64,
     pub(crate) length: u64,
     pub(crate) file: Arc<Path>,
+    /// Offset in `file`.
     pub(crate) offset: u64,
 }
 
@@ -107,20 +110,23 @@ impl Extent {
     }
 }
 
-/// Reads what follows the header from the source's files.
+/// Reads the body of a VM stream (everything after the header) from the source files.
 #[derive(Debug, Default)]
 pub struct Stream {
     extents: VecDeque<Extent>,
     open: Option<(Arc<Path>, File)>,
+    /// The modification time of each source file when it was first registered.
     watched: BTreeMap<Box<Path>, Option<SystemTime>>,
 }
 
 impl Stream {
-    /// The stream fails at its end if this file has changed, or a VM has opened it.
+    /// Registers a file to check after the last read. The stream fails if the file has changed or a VM has
+    /// opened it.
     pub(super) fn watch(&mut self, path: &Path) {
         self.watched.entry(path.into()).or_insert_with(|| modified(path));
     }
 
+    /// Queues the extents of the part that begins at stream offset `start`.
     pub(super) fn push(&mut self, start: u64, extents: Vec<Extent>) {
         for extent in &extents {
             self.watch(&extent.file);
@@ -131,10 +137,11 @@ impl Stream {
         }));
     }
 
-    /// The next piece, of at most 1 MiB, and its offset. Pieces ascend, and holes are skipped.
+    /// Returns the stream offset and data of the next chunk, of at most 1 MiB. Offsets ascend, and holes are
+    /// skipped.
     ///
     /// # Errors
-    /// If a file cannot be read; the message names it.
+    /// Fails if a source file cannot be read or has changed. The message names the file.
     pub fn read(&mut self) -> io::Result<Option<(u64, Vec<u8>)>> {
         while let Some(extent) = self.extents.front_mut() {
             let named = |error: io::Error| {
@@ -152,9 +159,9 @@ impl Stream {
                 .map_err(named)?;
             let start = extent.start + skipped;
             let step = skipped + data.len() as u64;
-            extent.start = extent.start + step;
-            extent.offset = extent.offset + step;
-            extent.length = extent.length - step;
+            extent.start += step;
+            extent.offset += step;
+            extent.length -= step;
             if !data.is_empty() {
                 return Ok(Some((start, data)));
             }
@@ -181,6 +188,7 @@ fn modified(path: &Path) -> Option<SystemTime> {
         .ok()
 }
 
+/// Returns the length of the hole at `offset`, or 0 if there is none or the file system cannot tell.
 #[cfg(target_os = "linux")]
 fn hole_bytes(file: &File, offset: u64) -> u64 {
     let end = match nix::unistd::lseek(file, offset.cast_signed(), nix::unistd::Whence::SeekData) {

@@ -1,4 +1,4 @@
-//! Configuration files as text, and the values that all of their formats have.
+//! Text decoding and value parsers shared by all configuration formats.
 
 use std::fs::File;
 use std::io;
@@ -6,10 +6,10 @@ use std::path::Path;
 
 use crate::bytes::read_at;
 
-/// OVF descriptors hold licence texts, but no data.
+/// Maximum size of a configuration file. An OVF descriptor can contain licence texts, but never disk data.
 const MAX_BYTES: u64 = 4 << 20;
 
-/// `None` if the file is too large for a configuration. What is neither UTF-8 nor UTF-16 is read as Latin-1.
+/// Reads a configuration file as text, or returns `None` if it is too large to be one.
 pub(crate) fn read(path: &Path) -> io::Result<Option<String>> {
     let file = File::open(path)?;
     (file.metadata()?.len() <= MAX_BYTES)
@@ -17,6 +17,8 @@ pub(crate) fn read(path: &Path) -> io::Result<Option<String>> {
         .transpose()
 }
 
+/// Decodes UTF-8 or UTF-16, falling back to Latin-1. Strips trailing NUL and Ctrl-Z characters, and
+/// normalises line endings.
 pub(crate) fn decode(bytes: &[u8]) -> String {
     let text = plasmavmc_core::decode_text(bytes)
         .unwrap_or_else(|_| bytes.iter().copied().map(char::from).collect());
@@ -25,13 +27,14 @@ pub(crate) fn decode(bytes: &[u8]) -> String {
         .replace('\r', "\n")
 }
 
-/// The lines with their numbers, without blank ones and comments.
+/// Returns the trimmed lines with their line numbers, skipping blank lines and comments.
 pub(crate) fn lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
     (1..)
         .zip(text.lines().map(str::trim))
         .filter(|(_, line)| !line.is_empty() && !line.starts_with('#'))
 }
 
+/// Parses a positive integer. The second argument describes the expected value in the error message.
 pub(super) fn count(text: &str, what: &str) -> Result<u32, String> {
     text.trim()
         .parse()
@@ -55,6 +58,7 @@ pub(super) fn hex_bytes<const N: usize>(text: &str, what: &str) -> Result<[u8; N
         .ok_or_else(|| format!("`{text}` is not {what}"))
 }
 
+/// Parses a UUID and returns it in lower-case, hyphenated form.
 pub(super) fn uuid(text: &str) -> Result<String, String> {
     let bytes: [u8; 16] = hex_bytes(text, "a UUID")?;
     Ok([0..4, 4..6, 6..8, 8..10, 10..16]
@@ -62,7 +66,7 @@ pub(super) fn uuid(text: &str) -> Result<String, String> {
         .join("-"))
 }
 
-/// The kind and the number of a device such as `scsi1`.
+/// Splits a device key such as `scsi1` into its kind and number.
 pub(super) fn numbered(key: &str) -> Option<(&str, u32)> {
     let (kind, number) = key.split_at(key.find(|c: char| c.is_ascii_digit())?);
     Some((kind, number.parse().ok()?))

@@ -1,7 +1,8 @@
 //! Reads the backups of Proxmox VE's `vzdump` (`vma_spec.txt` in pve-qemu).
 //!
-//! Clusters come in any order, so disks are extracted into sparse files. Every cluster is listed once, also one of zeros; nothing
-//! else marks the end of an archive.
+//! Clusters can appear in any order, so disks are extracted into sparse files. The format has no end marker,
+//! but it lists every cluster exactly once, including all-zero clusters. A truncated archive is therefore
+//! detected by its missing clusters.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -29,15 +30,16 @@ pub(super) struct Header {
     uuid: [u8; 16],
     /// The text of `qemu-server.conf` and `qemu-server.fw`.
     pub(super) configs: BTreeMap<String, String>,
-    /// Id and size, by names such as `drive-scsi0`.
+    /// The id and size of each device, keyed by a name such as `drive-scsi0`.
     pub(super) devices: BTreeMap<String, (u8, u64)>,
 }
 
+/// A device that is being extracted.
 struct Target<'a> {
     name: &'a str,
     size: u64,
     output: Output<'a>,
-    /// One bit for each cluster.
+    /// Bitmap of the clusters that have been read.
     seen: Vec<u8>,
 }
 
@@ -45,12 +47,12 @@ fn damaged(detail: impl ToString) -> ImportError {
     ImportError::damaged("vma", detail)
 }
 
-/// `None` if the file is no VMA, plain or compressed.
+/// Reads the header of a plain or compressed VMA. Returns `None` if the file is not a VMA.
 pub(super) fn header(path: &Path) -> Result<Option<Header>, ImportError> {
     with_contents(path, read_header)
 }
 
-/// Extracts the devices with these ids.
+/// Extracts the devices with the given ids into scratch files, and returns the path of each.
 pub(super) fn extract(
     job: &Job<'_>,
     path: &Path,
@@ -91,7 +93,8 @@ pub(super) fn extract(
     })
 }
 
-/// Decompresses on a second thread, so that the archive itself is never stored.
+/// Calls `work` with a reader of the decompressed archive. Decompression runs on a second thread and feeds a
+/// pipe, so the decompressed archive is never stored.
 fn with_contents<T>(
     path: &Path,
     work: impl FnOnce(&mut dyn Read) -> Result<T, ImportError>,
@@ -111,6 +114,7 @@ fn with_contents<T>(
             })
         });
         let result = work(&mut reader);
+        // Closing the pipe stops the decoder if `work` returned before the end of the archive.
         drop(reader);
         match decoder
             .join()
@@ -127,7 +131,8 @@ fn up_to(source: &mut dyn Read, length: u64) -> io::Result<Vec<u8>> {
     source.take(length).read_to_end(&mut bytes).map(|_| bytes)
 }
 
-/// The MD5 at `at` covers all bytes, with itself as zeros.
+/// Verifies the MD5 checksum stored at the given offset. The checksum covers all of `bytes` with its own
+/// field zeroed; this function leaves the field zeroed.
 fn has_checksum(bytes: &mut [u8], at: usize) -> bool {
     let field = bytes
         .get_mut(at..)
@@ -152,7 +157,8 @@ fn read_header(source: &mut dyn Read) -> Result<Option<Header>, ImportError> {
     }
     let blob = |pointer_at| {
         let at = (be32(&head, 48)? + be32(&head, pointer_at).filter(|offset| *offset > 0)?) as usize;
-        // The specification calls all numbers big-endian, but Proxmox writes this one little-endian.
+        // The specification says that all numbers are big-endian, but Proxmox writes the blob length as
+        // little-endian.
         let length = usize::from(array(&head, at).map(u16::from_le_bytes)?);
         Some(text::decode(head.get(at + 2..at + 2 + length)?))
     };
@@ -173,7 +179,8 @@ fn read_header(source: &mut dyn Read) -> Result<Option<Header>, ImportError> {
     }))
 }
 
-/// False at the end of the archive.
+/// Reads one extent and writes its clusters to the matching targets. Returns `false` at the end of the
+/// archive.
 fn read_extent(
     source: &mut dyn Read,
     header: &Header,
@@ -189,6 +196,8 @@ fn read_extent(
         ));
     }
     let mut cluster = vec![0; CLUSTER as usize];
+    // Each 8-byte entry describes one cluster: a 16-bit mask of the blocks that are stored, a reserved byte,
+    // the device id (0 for an unused entry), and the 32-bit cluster number.
     for &[high, low, _, id, a, b, c, d] in head[40..]
         .as_chunks()
         .0

@@ -15,8 +15,9 @@ const GRAIN_BYTES: u64 = 64 << 10;
 const GRAIN_SECTORS: u64 = GRAIN_BYTES / SECTOR;
 const TABLE_ENTRIES: usize = 512;
 const DESCRIPTOR_SECTORS: u64 = 20;
-/// Newline test, compressed grains, markers.
+/// Header flags: the newline test is valid, grains are compressed, and the file has markers.
 const FLAGS: u32 = 0x3_0001;
+/// The directory offset in the first header. It tells readers to take the real offset from the footer.
 const DIRECTORY_AT_END: u64 = u64::MAX;
 
 #[derive(Clone, Copy)]
@@ -27,13 +28,16 @@ enum Marker {
     Footer = 3,
 }
 
-/// Each call returns the next bytes of the file.
+/// An incremental vmdk encoder. It does no I/O: `write` and `finish` return the next bytes of the file.
 #[derive(Debug)]
 pub(super) struct VmdkWriter {
     capacity_sectors: u64,
+    /// Encoded bytes that have not been returned to the caller yet.
     output: Vec<u8>,
     sectors: u64,
+    /// The sector of each finished grain table, or 0 for a table without grains.
     directory: Vec<u32>,
+    /// The sector of each grain in the current table, or 0 for an all-zero grain.
     table: Vec<u32>,
 }
 
@@ -70,11 +74,13 @@ impl VmdkWriter {
         );
         header.extend((TABLE_ENTRIES as u32).to_le_bytes());
         header.extend([0, directory, GRAIN_SECTORS].map(u64::to_le_bytes).concat());
-        // A clean shutdown, the newline test, and deflate.
+        // The remaining fields: the unclean-shutdown flag (0), the newline test characters, and the
+        // compression algorithm (deflate).
         header.extend(b"\0\n \r\n\x01\0");
         header
     }
 
+    /// Appends `bytes`, padded to a whole number of sectors.
     fn append(&mut self, bytes: &[u8]) {
         self.output.extend_from_slice(bytes);
         self.output
@@ -86,7 +92,7 @@ impl VmdkWriter {
         u32::try_from(self.sectors).map_err(|_| io::Error::other("a vmdk file cannot exceed 2 TiB"))
     }
 
-    /// Returns the sector of `bytes`.
+    /// Appends a marker followed by `bytes`, and returns the sector at which `bytes` starts.
     fn metadata(&mut self, marker: Marker, bytes: &[u8]) -> io::Result<u32> {
         self.append(
             &[(bytes.len() as u64).div_ceil(SECTOR), (marker as u64) << 32]
@@ -98,6 +104,8 @@ impl VmdkWriter {
         position
     }
 
+    /// Extends the directory to `count` entries, first writing out the current grain table if it is among
+    /// them.
     fn close_tables_before(&mut self, count: usize) -> io::Result<()> {
         if self.directory.len() < count && !self.table.is_empty() {
             self.table.resize(TABLE_ENTRIES, 0);
@@ -109,6 +117,8 @@ impl VmdkWriter {
         Ok(())
     }
 
+    /// Encodes `data` at disk offset `offset`, which must be grain-aligned and past all earlier data.
+    /// All-zero grains are omitted.
     pub(super) fn write(&mut self, offset: u64, data: &[u8]) -> io::Result<Vec<u8>> {
         let first = (offset / GRAIN_BYTES) as usize;
         if !offset.is_multiple_of(GRAIN_BYTES)

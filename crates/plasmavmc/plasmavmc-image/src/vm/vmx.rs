@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use super::{Bus, Definition, text};
 
 const CONTROLLERS: [&str; 4] = ["scsi", "nvme", "sata", "ide"];
+/// Device kinds that are dropped with a warning.
 const LOST_DEVICES: [&str; 7] = [
     "floppy",
     "sound",
@@ -32,7 +33,7 @@ pub(super) fn is_configuration(text: &str) -> bool {
     })
 }
 
-/// By lower-case key.
+/// The settings of a VMX file, with the keys in lower case.
 struct Settings(BTreeMap<String, String>);
 
 impl Settings {
@@ -45,7 +46,8 @@ impl Settings {
                 Some(quoted) => quoted.split_once('"').ok_or_else(invalid)?.0,
                 None => value.split('#').next().unwrap_or_default(),
             };
-            // `|22` is a quotation mark.
+            // VMX escapes a byte as `|XX` in hex (`|22` is a quotation mark). Rewrite that as
+            // percent-encoding, and decode it.
             let escaped = value.trim().replace('%', "%25").replace('|', "%");
             all.insert(
                 key.trim().to_ascii_lowercase(),

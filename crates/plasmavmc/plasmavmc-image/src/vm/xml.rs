@@ -1,9 +1,9 @@
-//! XML from other systems, parsed within limits.
+//! Parses untrusted XML with limits on size and depth, and provides lookup helpers.
 
 use roxmltree::{Document, Node, ParsingOptions};
 
 const MAX_NODES: u32 = 100_000;
-/// The parser recurses, so this bounds its stack.
+/// The parser is recursive, so limiting the nesting depth prevents a stack overflow.
 const MAX_DEPTH: usize = 64;
 
 pub(super) fn parse(text: &str) -> Result<Document<'_>, String> {
@@ -18,12 +18,14 @@ pub(super) fn parse(text: &str) -> Result<Document<'_>, String> {
         .map_err(|error| format!("it is not valid XML: {error}"))
 }
 
-/// An upper bound of how deeply elements are nested: a tag counts as closed only if that is certain.
+/// Returns an upper bound on the nesting depth without parsing the document. A tag counts as self-closing
+/// only if that is certain.
 fn depth(text: &str) -> usize {
     let mut depth = 0_usize;
     let mut deepest = 0;
     let mut rest = text;
     while let Some((_, tag)) = rest.split_once('<') {
+        // Skip comments, CDATA sections and processing instructions, which may contain `<`.
         let skipped = [("!--", "-->"), ("![CDATA[", "]]>"), ("?", "?>")]
             .into_iter()
             .find_map(|(open, close)| Some(tag.strip_prefix(open)?.split_once(close).unwrap_or_default().1));
@@ -31,6 +33,7 @@ fn depth(text: &str) -> usize {
         if tag.starts_with('/') {
             depth = depth.saturating_sub(1);
         } else if skipped.is_none() {
+            // Find the end of the tag, ignoring any `>` inside a quoted attribute value.
             let mut quote = None;
             let end = tag.find(|c| {
                 if quote == Some(c) {
@@ -50,7 +53,8 @@ fn depth(text: &str) -> usize {
     deepest
 }
 
-// Exporters disagree about namespaces, so only local names are compared.
+/// Returns the descendants called `name`. Only local names are compared, because exporters disagree
+/// about namespaces.
 pub(super) fn elements<'a, 'i>(
     parent: Node<'a, 'i>,
     name: &'static str,
@@ -65,6 +69,7 @@ pub(super) fn attribute<'a>(node: Node<'a, '_>, name: &str) -> Option<&'a str> {
     found.map(|attribute| attribute.value().trim())
 }
 
+/// Returns the trimmed text of the first descendant called `name`.
 pub(super) fn field<'a>(item: Node<'a, '_>, name: &'static str) -> Option<&'a str> {
     elements(item, name).next()?.text().map(str::trim)
 }
@@ -73,7 +78,7 @@ pub(super) fn child<'a, 'i>(parent: Node<'a, 'i>, name: &str) -> Option<Node<'a,
     parent.children().find(|node| node.tag_name().name() == name)
 }
 
-/// An attribute of a child.
+/// Returns the attribute `name` of the first child called `element`.
 pub(super) fn property<'a>(parent: Node<'a, '_>, element: &str, name: &str) -> Option<&'a str> {
     attribute(child(parent, element)?, name)
 }

@@ -15,7 +15,7 @@ use super::project::{Project, precondition};
 
 const LIST_HINT: &str = "list the project's pools with `hearth ip-pool list`";
 
-/// What a request says about its address.
+/// The pool and address that a request asks for. Either may be left for the server to choose.
 #[derive(Clone, Copy)]
 pub(super) struct AddressRequest<'a> {
     pool: Option<&'a str>,
@@ -33,6 +33,7 @@ impl<'a> AddressRequest<'a> {
         Ok(Self { pool, address })
     }
 
+    /// Returns whether an existing allocation matches the requested pool and address.
     pub(super) fn is_met_by(self, allocation: &Allocation) -> bool {
         self.pool.is_none_or(|pool| pool == allocation.pool.as_str())
             && self.address.is_none_or(|address| address == allocation.address)
@@ -40,7 +41,9 @@ impl<'a> AddressRequest<'a> {
 }
 
 impl Project {
-    /// Needs the addresses of all projects in the snapshot.
+    /// Checks the project's quota and picks a free address.
+    ///
+    /// The snapshot must include the addresses of all projects; see [`super::project::Change::allocating`].
     pub(super) fn allocate(
         &self,
         kind: AddressKind,
@@ -59,7 +62,8 @@ impl Project {
             ))
             .hint("choose another pool with `--pool`"));
         }
-        // Each project may hold a node's address once.
+        // Several projects may share a node's address, each holding it once, so only this project's
+        // allocations conflict with it.
         let records = self
             .snapshot
             .projects

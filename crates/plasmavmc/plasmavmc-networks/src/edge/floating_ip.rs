@@ -1,10 +1,11 @@
-//! Floating IPs.
+//! Floating IPs: external addresses that are attached to a VM's NIC or carry port forwards.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use iam_client::OpContext;
 use plasmavmc_client::edge::{
-    AddressKind, FloatingIp as Wire, FloatingIpAttach, FloatingIpCreate, FloatingIpUpdate, PortForward,
+    AddressKind, FloatingIp as FloatingIpView, FloatingIpAttach, FloatingIpCreate, FloatingIpUpdate,
+    PortForward,
 };
 use plasmavmc_store::edge::{FloatingIp, Forward};
 use plasmavmc_store::time::rfc3339;
@@ -29,7 +30,7 @@ fn check_description(text: &str) -> Result<(), ApiError> {
 }
 
 impl Project {
-    /// A copy of a floating IP; [`Self::put_floating_ip`] stores it again.
+    /// Returns a copy of the floating IP. Use [`Self::put_floating_ip`] to store a modified copy.
     pub(super) fn floating_ip(&self, name: &str) -> Result<(Name, FloatingIp), ApiError> {
         let found = self
             .record
@@ -46,7 +47,7 @@ impl Project {
         })
     }
 
-    fn put_floating_ip(&mut self, app: &App, name: Name, ip: FloatingIp) -> Wire {
+    fn put_floating_ip(&mut self, app: &App, name: Name, ip: FloatingIp) -> FloatingIpView {
         let shown = self.show_floating_ip(app, &name, &ip);
         self.record.floating_ips.insert(name, ip);
         shown
@@ -63,7 +64,7 @@ impl Project {
         shown
     }
 
-    fn show_floating_ip(&self, app: &App, name: &Name, ip: &FloatingIp) -> Wire {
+    fn show_floating_ip(&self, app: &App, name: &Name, ip: &FloatingIp) -> FloatingIpView {
         let address = ip.allocation.address;
         let targets = ip
             .attached
@@ -80,13 +81,14 @@ impl Project {
                     .and_then(|pool| pool.node.as_ref()),
             )
             .collect();
-        // Other nodes have not yet reported that they gave it up.
+        // Ignore the statuses of other nodes. They come from previous holders that have not yet reported
+        // releasing the address.
         let statuses: Vec<_> = self
             .statuses(address)
             .filter(|(node, _)| nodes.contains(node))
             .collect();
         let announcer = statuses.iter().find(|(_, status)| status.announced);
-        let mut shown = Wire::default();
+        let mut shown = FloatingIpView::default();
         shown.name = name.to_string();
         shown.address = address.to_string();
         shown.pool = ip.allocation.pool.to_string();
@@ -149,7 +151,7 @@ pub async fn create(
     project: &str,
     request: &FloatingIpCreate,
     key: &IdempotencyKey,
-) -> Result<Wire, ApiError> {
+) -> Result<FloatingIpView, ApiError> {
     let scope = app.in_project(ctx, "vmc.floatingip.create", project)?;
     let name = parse_name(&request.name)?;
     check_description(&request.description)?;
@@ -187,7 +189,7 @@ pub async fn create(
 }
 
 #[hearth_service::boxed]
-pub async fn list(app: &App, ctx: &OpContext, project: &str) -> Result<Vec<Wire>, ApiError> {
+pub async fn list(app: &App, ctx: &OpContext, project: &str) -> Result<Vec<FloatingIpView>, ApiError> {
     let project = Project::read(&app.in_project(ctx, "vmc.floatingip.list", project)?).await?;
     let ips = project.record.floating_ips.iter();
     Ok(ips
@@ -196,7 +198,7 @@ pub async fn list(app: &App, ctx: &OpContext, project: &str) -> Result<Vec<Wire>
 }
 
 #[hearth_service::boxed]
-pub async fn get(app: &App, ctx: &OpContext, project: &str, name: &str) -> Result<Wire, ApiError> {
+pub async fn get(app: &App, ctx: &OpContext, project: &str, name: &str) -> Result<FloatingIpView, ApiError> {
     let project = Project::read(&app.in_project(ctx, "vmc.floatingip.list", project)?).await?;
     let (name, ip) = project.floating_ip(name)?;
     Ok(project.show_floating_ip(app, &name, &ip))
@@ -208,7 +210,7 @@ pub async fn update(
     (project, name): (&str, &str),
     request: &FloatingIpUpdate,
     key: &IdempotencyKey,
-) -> Result<Wire, ApiError> {
+) -> Result<FloatingIpView, ApiError> {
     let scope = app.in_project(ctx, "vmc.floatingip.update", project)?;
     request
         .description
@@ -226,14 +228,14 @@ pub async fn update(
     change.commit(edit).await
 }
 
-/// Attaches a floating IP, or moves it from the VM that has it.
+/// Attaches a floating IP to a VM's NIC, detaching it from its current VM if necessary.
 pub async fn attach(
     app: &App,
     ctx: &OpContext,
     (project, name): (&str, &str),
     request: &FloatingIpAttach,
     key: &IdempotencyKey,
-) -> Result<Wire, ApiError> {
+) -> Result<FloatingIpView, ApiError> {
     let scope = app.in_project(ctx, "vmc.floatingip.update", project)?;
     check_agents(scope.store).await?;
     let change = Change::new(&scope, key, "attach_floating_ip", &(name, request))?;
@@ -250,7 +252,7 @@ pub async fn detach(
     ctx: &OpContext,
     (project, name): (&str, &str),
     key: &IdempotencyKey,
-) -> Result<Wire, ApiError> {
+) -> Result<FloatingIpView, ApiError> {
     let scope = app.in_project(ctx, "vmc.floatingip.update", project)?;
     let change = Change::new(&scope, key, "detach_floating_ip", &name)?;
     let edit = |project: &mut Project| {
@@ -261,7 +263,8 @@ pub async fn detach(
     change.commit(edit).await
 }
 
-/// Releases a floating IP that leads to no VM: the address may go to another project at once.
+/// Releases a floating IP. It must have no attachment or port forward, because another project may be given
+/// the address immediately.
 pub async fn delete(
     app: &App,
     ctx: &OpContext,

@@ -1,4 +1,4 @@
-//! The port forwards of floating IPs.
+//! Creates, lists and deletes the port forwards of floating IPs.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::OpContext;
@@ -11,7 +11,7 @@ use plasmavmc_vms::vm::invalid;
 
 use super::project::{Change, Project, check_agents, precondition};
 
-/// The last port and the target port.
+/// Validates the requested ports and returns `(last_port, target_port)` with their defaults applied.
 fn ports(request: &PortForwardCreate) -> Result<(u16, u16), ApiError> {
     let port = request.port;
     let last_port = request.last_port.unwrap_or(port);
@@ -42,6 +42,7 @@ pub async fn create(
     let scope = app.in_project(ctx, "vmc.portforward.create", project)?;
     let (last_port, target_port) = ports(request)?;
     check_agents(scope.store).await?;
+    // Projects can share a node's address, so its ports must be allocated against those of all projects.
     let change = Change::new(&scope, key, "create_port_forward", &(name, request))?.allocating();
     let edit = |project: &mut Project| {
         let (name, mut ip) = project.floating_ip(name)?;

@@ -1,10 +1,10 @@
-//! Load balancers.
+//! Creates, lists, updates and deletes load balancers.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, VmId};
 use iam_client::OpContext;
 use plasmavmc_client::edge::{
-    AddressKind, BackendHealth, LoadBalancer as Wire, LoadBalancerBackend, LoadBalancerCreate,
+    AddressKind, BackendHealth, LoadBalancer as LoadBalancerView, LoadBalancerBackend, LoadBalancerCreate,
     LoadBalancerUpdate,
 };
 use plasmavmc_hub::edge::VmSummary;
@@ -20,6 +20,8 @@ use super::project::{Change, Project, check_agents, parse_name, precondition};
 fn backend(id: VmId, vm: &VmSummary, status: Option<&AddressStatus>) -> LoadBalancerBackend {
     let mut shown = LoadBalancerBackend::default();
     shown.vm = vm.name.to_string();
+    // `status.backends` has an entry for each checked backend: `None` if it is healthy, or the reason why it
+    // is not.
     (shown.health, shown.reason) = match status.and_then(|status| status.backends.get(&id)) {
         _ if !vm.running => (BackendHealth::Stopped, None),
         _ if !vm.nics.contains_key(&0) => (
@@ -52,13 +54,13 @@ impl Project {
             })
     }
 
-    fn put_load_balancer(&mut self, app: &App, name: Name, balancer: LoadBalancer) -> Wire {
+    fn put_load_balancer(&mut self, app: &App, name: Name, balancer: LoadBalancer) -> LoadBalancerView {
         let shown = self.show_load_balancer(app, &name, &balancer);
         self.record.load_balancers.insert(name, balancer);
         shown
     }
 
-    fn show_load_balancer(&self, app: &App, name: &Name, balancer: &LoadBalancer) -> Wire {
+    fn show_load_balancer(&self, app: &App, name: &Name, balancer: &LoadBalancer) -> LoadBalancerView {
         let allocation = &balancer.allocation;
         let settings = &balancer.settings;
         let mut statuses = self.statuses(allocation.address);
@@ -72,7 +74,7 @@ impl Project {
             .node
             .as_ref()
             .filter(|_| status.is_some_and(|status| status.announced));
-        let mut shown = Wire::default();
+        let mut shown = LoadBalancerView::default();
         shown.name = name.to_string();
         shown.address = allocation.address.to_string();
         shown.pool = allocation.pool.to_string();
@@ -103,7 +105,7 @@ pub async fn create(
     project: &str,
     request: &LoadBalancerCreate,
     key: &IdempotencyKey,
-) -> Result<Wire, ApiError> {
+) -> Result<LoadBalancerView, ApiError> {
     let scope = app.in_project(ctx, "vmc.loadbalancer.create", project)?;
     let name = parse_name(&request.name)?;
     let wanted = AddressRequest::new(request.pool.as_deref(), request.address.as_deref())?;
@@ -145,7 +147,7 @@ pub async fn create(
 }
 
 #[hearth_service::boxed]
-pub async fn list(app: &App, ctx: &OpContext, project: &str) -> Result<Vec<Wire>, ApiError> {
+pub async fn list(app: &App, ctx: &OpContext, project: &str) -> Result<Vec<LoadBalancerView>, ApiError> {
     let project = Project::read(&app.in_project(ctx, "vmc.loadbalancer.list", project)?).await?;
     let balancers = project.record.load_balancers.iter();
     Ok(balancers
@@ -154,7 +156,12 @@ pub async fn list(app: &App, ctx: &OpContext, project: &str) -> Result<Vec<Wire>
 }
 
 #[hearth_service::boxed]
-pub async fn get(app: &App, ctx: &OpContext, project: &str, name: &str) -> Result<Wire, ApiError> {
+pub async fn get(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+    name: &str,
+) -> Result<LoadBalancerView, ApiError> {
     let project = Project::read(&app.in_project(ctx, "vmc.loadbalancer.list", project)?).await?;
     let (name, balancer) = project.load_balancer(name)?;
     Ok(project.show_load_balancer(app, &name, &balancer))
@@ -166,7 +173,7 @@ pub async fn update(
     (project, name): (&str, &str),
     request: &LoadBalancerUpdate,
     key: &IdempotencyKey,
-) -> Result<Wire, ApiError> {
+) -> Result<LoadBalancerView, ApiError> {
     let scope = app.in_project(ctx, "vmc.loadbalancer.update", project)?;
     let change = Change::new(&scope, key, "update_load_balancer", &(name, request))?;
     let edit = |project: &mut Project| {

@@ -58,7 +58,8 @@ pub(super) fn allowed_sources(given: &[String]) -> Result<Vec<String>, ApiError>
     given.iter().map(source).collect()
 }
 
-/// `listeners` have their target ports.
+/// Validates a health check and fills in its defaults. `listeners` must already have their target ports
+/// filled in, because the check's port defaults to the first TCP target port.
 pub(super) fn health_check(
     given: &LoadBalancerHealthCheck,
     listeners: &[LoadBalancerListener],
@@ -109,7 +110,8 @@ pub(super) fn health_check(
 mod tests {
     use super::*;
 
-    /// The agent's `a_dead_backend_leaves_within_the_documented_time` shows that the formula is the worst case.
+    /// The agent's test `a_dead_backend_leaves_within_the_documented_time` shows that this formula is the
+    /// worst case.
     #[test]
     fn a_dead_backend_leaves_within_five_seconds_by_default() {
         let mut given = LoadBalancerHealthCheck::default();
@@ -118,7 +120,7 @@ mod tests {
         let [interval_s, timeout_s, failures] =
             [check.interval_s, check.timeout_s, check.unhealthy_threshold].map(Option::unwrap);
         let worst_s = interval_s + interval_s.max(timeout_s) * (failures - 1) + timeout_s;
-        // The last second is for writing the rules.
+        // One of the five seconds is reserved for updating the node's rules.
         assert!(worst_s <= 4, "{check:?}");
     }
 }

@@ -1,4 +1,4 @@
-//! The ports of a node's own address that projects may forward.
+//! Rules for IP pools that share a node's own address, and for the ports that projects may forward from it.
 
 use hearth_node::roles::ROLES;
 use hearth_service::error::{ApiError, ErrorKind};
@@ -11,13 +11,15 @@ use plasmavmc_vms::vm::invalid;
 use super::project::{Project, precondition};
 
 const MAX_RANGES: usize = 64;
-/// Besides those of the role table. A node also keeps any port on which one of its programs listens.
+/// Reserved port ranges and their users, in addition to the ports in [`ROLES`]. A node also withholds any
+/// port on which a local program listens.
 const RESERVED: [((u16, u16), &str); 3] = [
     ((22, 22), "SSH"),
     ((14_789, 14_790), "the overlay"),
     ((61_000, 65_535), "load balancers"),
 ];
-/// The target of a migration listens on an ephemeral TCP port.
+/// TCP ports from this one up cannot be forwarded, because the target of a migration listens on an ephemeral
+/// port.
 const FIRST_EPHEMERAL_PORT: u16 = 32_768;
 
 pub(super) fn text(&(first, last): &(u16, u16)) -> String {
@@ -28,6 +30,7 @@ pub(super) fn text(&(first, last): &(u16, u16)) -> String {
     }
 }
 
+/// Parses ports and port ranges into sorted, inclusive ranges. Fails if one includes a reserved port.
 pub(super) fn parse(texts: &[String]) -> Result<Vec<(u16, u16)>, ApiError> {
     if texts.len() > MAX_RANGES {
         return Err(invalid(format!("an IP pool has at most {MAX_RANGES} port ranges")).hint("merge some"));
@@ -67,7 +70,8 @@ pub(super) fn parse(texts: &[String]) -> Result<Vec<(u16, u16)>, ApiError> {
     Ok(ranges)
 }
 
-/// Fails unless the node exists, and every node could serve forwards of its address.
+/// Fails unless the node exists, and its agent and those of all routed nodes support forwarding ports of a
+/// node's address.
 pub(super) async fn check_node(store: &Store, name: &Name) -> Result<(), ApiError> {
     let nodes = store.nodes().await?;
     if !nodes.iter().any(|node| node.name == *name) {
@@ -86,7 +90,8 @@ pub(super) async fn check_node(store: &Store, name: &Name) -> Result<(), ApiErro
     }
 }
 
-/// Checks a new or changed pool.
+/// Validates the `node` and `ports` of a new or changed pool. The ports must still cover every existing
+/// forward.
 pub(super) fn check_pool(snapshot: &EdgeSnapshot, name: &Name, pool: &Pool) -> Result<(), ApiError> {
     if pool.node.is_some() == pool.ports.is_empty() {
         return Err(invalid("`node` and `ports` need each other")
@@ -124,7 +129,7 @@ pub(super) fn check_pool(snapshot: &EdgeSnapshot, name: &Name, pool: &Pool) -> R
 }
 
 impl Project {
-    /// Checks a new forward of a node's address. Needs the addresses of all projects in the snapshot.
+    /// Validates a new forward on a node's address. The snapshot must include the addresses of all projects.
     pub(super) fn check_node_forward(&self, allocation: &Allocation, new: &Forward) -> Result<(), ApiError> {
         let name = &allocation.pool;
         let ports = text(&(new.port, new.last_port));
@@ -156,7 +161,8 @@ impl Project {
     }
 }
 
-/// Drops the forwards of nodes' addresses whose VM or NIC is gone from a snapshot of all projects, so that their ports are free.
+/// Removes from the snapshot the forwards on node addresses whose VM or NIC no longer exists, so that their
+/// ports can be reused.
 pub(super) async fn drop_dead_forwards(store: &Store, snapshot: &mut EdgeSnapshot) -> Result<(), ApiError> {
     for (project, record) in &mut snapshot.projects {
         for ip in record

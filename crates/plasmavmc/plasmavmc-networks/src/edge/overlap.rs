@@ -1,7 +1,9 @@
-//! Keeps IP pools and the subnets of private networks apart.
+//! Prevents IP pools from overlapping the subnets of private networks.
 //!
-//! Every node of a private network takes its gateway's address, and so could not serve that address for any project. The
-//! network's guests could reach no address of the pool. Overlaps that an earlier version has accepted stay.
+//! Every node of a private network assigns itself the network's gateway address, so it could not serve that
+//! address for any project. In addition, the network's guests could not reach the overlapping pool addresses.
+//!
+//! Only new networks and newly added ranges are checked, so overlaps that an earlier version accepted remain.
 
 use chainfire_client::Compare;
 use hearth_service::error::{ApiError, ErrorKind};
@@ -11,7 +13,7 @@ use plasmavmc_store::records::NetworkRecord;
 use plasmavmc_store::{Store, keys, unchanged};
 use plasmavmc_vms::App;
 
-/// The first of a network's subnets that overlaps one of the ranges, with that range.
+/// Returns the first subnet of the network that overlaps one of `ranges`, together with that range.
 fn overlap(network: &NetworkRecord, ranges: &[PoolRange]) -> Option<(String, PoolRange)> {
     let ipv6 = network.options.ipv6.map(|subnet| subnet.to_string());
     std::iter::once(network.subnet.to_string())
@@ -22,11 +24,12 @@ fn overlap(network: &NetworkRecord, ranges: &[PoolRange]) -> Option<(String, Poo
         })
 }
 
-/// Refuses a new network that overlaps a pool. Returns the guard that no pool has changed since.
+/// Fails if a new network overlaps a pool. Returns a transaction guard that fails if the pools change before
+/// the commit.
 pub(crate) async fn check_network(store: &Store, network: &NetworkRecord) -> Result<Compare, ApiError> {
     let stored = store.get::<PoolsRecord>(POOLS).await?;
     let mut pools = stored.iter().flat_map(|stored| stored.value.pools.values());
-    // The pool is not named: it may be offered to other projects only.
+    // The error does not name the pool, which may be offered only to other projects.
     if let Some((subnet, range)) = pools.find_map(|pool| overlap(network, &pool.ranges)) {
         let message = format!("{subnet} overlaps {range} of an IP pool");
         return Err(ApiError::new(ErrorKind::AlreadyExists, message).hint("choose another subnet"));
@@ -34,7 +37,8 @@ pub(crate) async fn check_network(store: &Store, network: &NetworkRecord) -> Res
     Ok(unchanged(POOLS, stored.map_or(0, |stored| stored.revision)))
 }
 
-/// Refuses new ranges of a pool that overlap a private network. Returns the guard that no network has changed since.
+/// Fails if a pool's new ranges overlap a private network. Returns a transaction guard that fails if any
+/// network is written before the commit.
 pub(super) async fn check_ranges(
     app: &App,
     store: &Store,
@@ -45,7 +49,8 @@ pub(super) async fn check_ranges(
     }
     let (revision, projects) = store.all_networks().await?;
     for (project, record) in projects {
-        // Nobody could delete the network of a deleted project.
+        // Ignore the networks of a deleted project, because no user could delete them to resolve the
+        // conflict.
         let Some(project) = app.authorizer().project_by_id(project) else {
             continue;
         };

@@ -1,4 +1,4 @@
-//! IP pools.
+//! IP pools: the address ranges from which projects allocate floating IPs and load balancers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,10 +25,11 @@ use super::{node_ports, overlap};
 
 const MAX_POOLS: usize = 64;
 const MAX_RANGES: usize = 64;
-/// Most projects that a pool names.
+/// Maximum number of projects that one pool may list.
 const MAX_PROJECTS: usize = 128;
 
-/// A range of addresses that hosts of the nodes' LAN can have.
+/// Parses a range of addresses on the nodes' LAN. Fails if it includes reserved addresses or overlaps a guest
+/// network.
 pub(crate) fn lan_range(app: &App, text: &str) -> Result<PoolRange, ApiError> {
     let config = app.config();
     let guests = [config.routed_network.to_string(), config.user_network.to_string()];
@@ -77,7 +78,8 @@ fn ranges(app: &App, texts: &[String]) -> Result<Vec<PoolRange>, ApiError> {
     Ok(ranges)
 }
 
-/// A project that the pool already names may have been deleted since.
+/// Resolves project names to ids. A project that `pool` already lists is accepted even if it has since been
+/// deleted.
 fn projects(app: &App, names: &[String], pool: &Pool) -> Result<BTreeMap<ProjectId, Name>, ApiError> {
     if names.len() > MAX_PROJECTS {
         return Err(
@@ -129,13 +131,12 @@ fn find_pool(snapshot: &EdgeSnapshot, name: &str) -> Result<(Name, Pool), ApiErr
         })
 }
 
-/// The ranges of all pools.
 fn all_ranges(snapshot: &EdgeSnapshot) -> BTreeSet<PoolRange> {
     let pools = snapshot.pools.value.pools.values();
     pools.flat_map(|pool| &pool.ranges).copied().collect()
 }
 
-/// The allocations from a pool, ordered by address.
+/// Returns the allocations from a pool, ordered by address.
 fn allocated<'a>(snapshot: &'a EdgeSnapshot, pool: &Name) -> Vec<(ProjectId, AddressName, &'a Allocation)> {
     let mut all = Vec::new();
     for (project, record) in &snapshot.projects {
@@ -183,6 +184,8 @@ fn show_pool(snapshot: &EdgeSnapshot, name: &Name, pool: &Pool) -> IpPool {
     shown
 }
 
+/// Validates a new or changed pool against the existing allocations and the other pools, and stores it in the
+/// snapshot. A default pool clears the flag on all others.
 fn put_pool(snapshot: &mut EdgeSnapshot, name: &Name, pool: Pool) -> Result<IpPool, ApiError> {
     node_ports::check_pool(snapshot, name, &pool)?;
     if let Some((_, holder, allocation)) = allocated(snapshot, name)
@@ -220,7 +223,11 @@ fn put_pool(snapshot: &mut EdgeSnapshot, name: &Name, pool: Pool) -> Result<IpPo
     Ok(shown)
 }
 
-/// Applies `edit` to the pools and commits them with the further writes that it returns, again after a conflict.
+/// Applies `edit` to a fresh snapshot and commits the pools together with the extra writes that `edit`
+/// returns. Retries after a conflict.
+///
+/// Every allocation also rewrites the pools record, so the guard on that record fails if an address is
+/// allocated while `edit` runs.
 async fn commit<T>(
     app: &App,
     store: &Store,
@@ -308,7 +315,7 @@ pub async fn list(app: &App, ctx: &OpContext) -> Result<Vec<IpPool>, ApiError> {
     Ok(snapshot.pools.value.pools.iter().map(show).collect())
 }
 
-/// The pools that a project may allocate from, without anything about other projects.
+/// Lists the pools that a project may allocate from, omitting the names and allocations of projects.
 #[hearth_service::boxed]
 pub async fn list_offered(app: &App, ctx: &OpContext, project: &str) -> Result<Vec<IpPool>, ApiError> {
     let scope = app.in_project(ctx, "vmc.ippool.list", project)?;
@@ -395,7 +402,8 @@ pub async fn delete(app: &App, ctx: &OpContext, name: &str, key: &IdempotencyKey
     .await
 }
 
-/// Deletes what holds an address, also in a project that no longer exists.
+/// Releases an address by deleting the floating IP or load balancer that holds it, even if its project no
+/// longer exists.
 pub async fn release(
     app: &App,
     ctx: &OpContext,
@@ -415,7 +423,8 @@ pub async fn release(
         };
         let mut holders = allocated(snapshot, &name);
         holders.retain(|(_, _, allocation)| allocation.address == address);
-        // Several projects may hold a node's address. Only those that have lost the pool lose it.
+        // Several projects may hold a node's address. In that case, release it only from a project that was
+        // deleted or is no longer offered the pool.
         if holders.len() > 1 {
             holders.retain(|(project, ..)| {
                 !pool.is_offered_to(*project) || app.authorizer().project_by_id(*project).is_none()

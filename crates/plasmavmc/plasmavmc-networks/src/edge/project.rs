@@ -17,7 +17,7 @@ use plasmavmc_vms::vm::invalid;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// A project's external addresses, without references to VMs and NICs that are gone.
+/// A working copy of a project's external addresses, with references to deleted VMs and NICs removed.
 pub(super) struct Project {
     pub(super) id: ProjectId,
     pub(super) record: EdgeRecord,
@@ -26,7 +26,7 @@ pub(super) struct Project {
     pub(super) limits: Limits,
 }
 
-/// A change, as its idempotency key identifies it.
+/// An idempotent change to a project's external addresses.
 pub(super) struct Change<'a> {
     scope: &'a Scope<'a>,
     once: Once<'a>,
@@ -46,7 +46,8 @@ pub(super) fn count(number: usize) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)
 }
 
-/// Fails while a VM could move to a node whose agent would not serve its external addresses.
+/// Fails if any routed node's agent does not support external addresses, because a VM could move to that node
+/// and lose them.
 pub(super) async fn check_agents(store: &Store) -> Result<(), ApiError> {
     let nodes = store.nodes().await?;
     let outdated = nodes.iter().find(|node| {
@@ -73,7 +74,8 @@ impl Project {
             revision: 0,
         });
         let mut record = stored.value.clone();
-        // Read after the record, so a VM that it names and that is missing here has been deleted.
+        // The VMs are read after the record. A VM that the record refers to but that is missing here has
+        // therefore been deleted, and is not merely too new.
         let (_, vms) = scope.store.vms_of(id).await?;
         let vms: BTreeMap<VmId, VmSummary> = vms
             .iter()
@@ -107,7 +109,8 @@ impl Project {
         vm.map(|vm| vm.name.to_string()).unwrap_or_default()
     }
 
-    /// The NIC that `address` is to lead to.
+    /// Resolves a VM name and NIC index to the target for `address`. The NIC must be routed, and must have
+    /// IPv6 if the address is IPv6.
     pub(super) fn target(&self, vm: &str, nic: u8, address: IpAddr) -> Result<Target, ApiError> {
         let found = self.vms.iter().find(|(_, summary)| summary.name.as_str() == vm);
         let (id, summary) = found.ok_or_else(|| {
@@ -132,7 +135,7 @@ impl Project {
         })
     }
 
-    /// What live nodes report of an address.
+    /// Returns the status of `address` as reported by each live node.
     pub(super) fn statuses(&self, address: IpAddr) -> impl Iterator<Item = (&Name, &AddressStatus)> {
         let statuses = self.snapshot.statuses.iter();
         statuses.filter_map(move |(node, status)| Some((node, status.addresses.get(&address)?)))
@@ -153,13 +156,17 @@ impl<'a> Change<'a> {
         })
     }
 
-    /// The change may allocate an address, so it sees those of all projects and excludes other allocations.
+    /// Marks the change as one that may allocate an address.
+    ///
+    /// The change then reads the addresses of all projects, and its transaction guards and rewrites the pools
+    /// record. Two concurrent allocations therefore conflict, so they cannot both take the same address.
     pub(super) const fn allocating(mut self) -> Self {
         self.allocates = true;
         self
     }
 
-    /// Applies `edit` to the current state and commits the result, again after a conflict.
+    /// Applies `edit` to the current state and commits the result. After a conflict, `edit` runs again on
+    /// fresh state.
     pub(super) async fn commit<T>(
         self,
         edit: impl Fn(&mut Project) -> Result<T, ApiError> + Send + Sync,

@@ -1,4 +1,4 @@
-//! The quota of external addresses.
+//! Reads and sets a project's quota of floating IPs and load balancers.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;

@@ -1,4 +1,4 @@
-//! `/v1/projects/{project}/backup-schedules`.
+//! Handlers for `/v1/projects/{project}/backup-schedules`.
 
 use axum::extract::State;
 use axum::http::StatusCode;

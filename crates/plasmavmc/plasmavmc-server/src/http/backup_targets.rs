@@ -1,4 +1,4 @@
-//! `/v1/backup-targets`, and the targets that a project may use.
+//! Handlers for `/v1/backup-targets`, and for listing the targets that a project may use.
 
 use axum::extract::State;
 use axum::http::StatusCode;

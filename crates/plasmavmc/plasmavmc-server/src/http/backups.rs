@@ -1,4 +1,4 @@
-//! `/v1/projects/{project}/backups`.
+//! Handlers for `/v1/projects/{project}/backups`.
 
 mod cluster;
 

@@ -1,4 +1,4 @@
-//! The CD-ROM drives of a VM.
+//! Handlers that insert and eject the media in a VM's CD-ROM drives.
 
 use axum::extract::State;
 use axum::http::StatusCode;

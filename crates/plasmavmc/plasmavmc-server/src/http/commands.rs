@@ -1,6 +1,7 @@
-//! Kills a command in a guest when its caller loses access.
+//! Tracks the commands started in guests, and kills a command when its caller loses access.
 //!
-//! Commands are not polled, because that would take their results out of the guest. Killing one that has ended does nothing.
+//! Tracked commands are not polled, because polling would consume their results in the guest. A watch can
+//! therefore outlive its command, which is harmless: killing a command that has ended does nothing.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,17 +13,18 @@ use plasmavmc_vms::App;
 use plasmavmc_vms::guest::Guest;
 use tokio::sync::oneshot;
 
-/// As many as an agent runs in one guest.
+/// Equal to the number of commands that an agent runs in one guest. Beyond it, the oldest watch is dropped.
 const MAX_PER_VM: usize = 64;
 
-/// Process IDs, oldest first. Dropping a sender ends the watch.
+/// The watched process IDs of one VM, oldest first. Dropping a sender ends its watch.
 type Watches = VecDeque<(u32, oneshot::Sender<()>)>;
 
-/// The commands that this server has started and has not seen end.
+/// The commands that this server has started and has not yet seen finish.
 #[derive(Clone, Default)]
 pub(super) struct Commands(Arc<Mutex<HashMap<VmId, Watches>>>);
 
 impl Commands {
+    /// Runs a closure on the VM's watches, and removes the VM's entry if none is left.
     fn change(&self, vm: VmId, change: impl FnOnce(&mut Watches)) {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let watches = all.entry(vm).or_default();
@@ -36,6 +38,8 @@ impl Commands {
         self.change(vm, |watches| watches.retain(|(other, _)| *other != pid));
     }
 
+    /// Kills the command if `access` is revoked. Returns after that, or when `timeout` passes, the watch is
+    /// removed, or the server stops.
     pub(super) async fn watch(
         &self,
         app: &App,

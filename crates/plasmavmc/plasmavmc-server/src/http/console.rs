@@ -1,4 +1,5 @@
-//! `/v1/projects/{project}/vms/{vm}/console`, `/vnc` and `/backup`: WebSockets that lead to the VM's node.
+//! Handlers for `/v1/projects/{project}/vms/{vm}/console`, `/vnc` and `/backup`. Each relays a WebSocket to
+//! the VM's node.
 
 use axum::extract::State;
 use axum::extract::ws::rejection::WebSocketUpgradeRejection;
@@ -22,7 +23,7 @@ type Upgrade = Result<WebSocketUpgrade, WebSocketUpgradeRejection>;
 
 const CONSOLE: &str = "vmc.vm.console";
 
-/// Largest message of a person: a pasted text.
+/// Maximum size of a WebSocket message from the client. The largest expected message is pasted text.
 const MAX_MESSAGE_BYTES: usize = 64 << 10;
 
 /// Open serial console
@@ -134,11 +135,12 @@ pub(super) async fn backup(
     Ok(upgrade.on_upgrade(move |socket| send_backup(transfer, socket, peer, stream)))
 }
 
+/// Relays the backup to the client. The transfer succeeds only if the announced number of bytes was sent.
 async fn send_backup(transfer: Transfer, socket: WebSocket, peer: ConsolePeer, stream: OpenStream) {
     let app = &transfer.job.app;
     let mut length = None;
     let mut sent_bytes = 0;
-    // The first message is the file's length.
+    // The first message from the node holds the file's length.
     let mut count = |data: &[u8]| match length {
         None => length = data.try_into().ok().map(u64::from_be_bytes),
         Some(_) => sent_bytes += data.len() as u64,
@@ -198,7 +200,7 @@ fn websocket(upgrade: Upgrade) -> Result<WebSocketUpgrade, ApiError> {
     Ok(upgrade.max_message_size(MAX_MESSAGE_BYTES))
 }
 
-/// A redirect to the server that the VM's node is connected to, if that is another one.
+/// Returns a redirect if the VM's node is connected to another server.
 async fn redirect(app: &App, vm: &VmRecord, uri: &Uri) -> Result<Option<Response>, ApiError> {
     let server = app.hub().elsewhere(&vm.placed.node).await?;
     let path = uri.path_and_query().map_or("", |path| path.as_str());

@@ -1,4 +1,4 @@
-//! Routes that carry the contents of disks: volume upload and download, and an image of a VM.
+//! Handlers that transfer disk contents: volume upload and download, and creating an image from a VM.
 
 use axum::body::{Body, HttpBody};
 use axum::extract::State;
@@ -40,10 +40,12 @@ pub(super) async fn upload(
     body: Body,
 ) -> Result<Response, ApiError> {
     let scope = app.in_project(&ctx, "vmc.volume.upload", &project)?;
+    // Reject an upload whose declared length is too large before reading its body.
     if !query.sparse
         && let Ok(found) = plasmavmc_vms::volume::find(&scope, &volume).await
     {
-        // An image file can be larger than its disk.
+        // An image file can be larger than the disk that it contains, so it may be as large as the image
+        // limit.
         let file_bytes = if query.raw {
             0
         } else {

@@ -1,4 +1,4 @@
-//! `/v1/device-mappings`, and the mappings that a project may use.
+//! Handlers for `/v1/device-mappings`, and for listing the mappings that a project may use.
 
 use axum::extract::State;
 use axum::http::StatusCode;

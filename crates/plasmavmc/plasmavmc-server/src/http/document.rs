@@ -1,5 +1,5 @@
-//! What utoipa's attributes cannot put into the OpenAPI document: limits from `plasmavmc-core`, shared patterns, and
-//! fields that the client's structs do not have.
+//! Adds to the OpenAPI document what utoipa's attributes cannot express: limits from `plasmavmc-core`, shared
+//! patterns, and fields that the client's structs do not have.
 
 use hearth_api::NAME_PATTERN;
 use plasmavmc_client::hardware::{MAX_CDROM_DRIVES, MAX_DATA_DISKS};
@@ -16,7 +16,8 @@ use super::vm_create::USER_DATA_BASE64;
 const IMAGE_NAME_PATTERN: &str = "^[a-z]([a-z0-9.-]{0,61}[a-z0-9])?$";
 const MIB: u64 = 1 << 20;
 
-/// Each with its schema, type and description.
+/// Fields that the server handles but the client's structs lack, as `(schema, field, JSON type,
+/// description)`.
 const ADDED_FIELDS: [(&str, &str, &str, &str); 6] = [
     (
         "Volume",
@@ -84,7 +85,8 @@ pub(super) fn complete(document: &mut Value) {
     }
 }
 
-/// The fields of [`VmDetails`] belong to the schema `Vm`, and its `settings` to `VmCreate` as well.
+/// Adds the fields of [`VmDetails`] to the `Vm` schema, and its `settings` and `description` to `VmCreate` as
+/// well.
 fn add_vm_details(schemas: &mut Value) {
     let mut referenced = Vec::new();
     VmDetails::schemas(&mut referenced);
@@ -99,13 +101,15 @@ fn add_vm_details(schemas: &mut Value) {
     merge(&mut schemas["Vm"]["properties"], own);
 }
 
-/// The fields of [`NetworkConfig`] belong to the schema `NetworkCreate`, and those of [`NetworkDetails`] to `Network`.
+/// Gives the `NetworkCreate` schema the fields of [`NetworkConfig`], and adds those of [`NetworkDetails`] to
+/// `Network`.
 fn add_network_details(schemas: &mut Value) {
     schemas["NetworkCreate"]["properties"] = json!(NetworkConfig::schema())["properties"].take();
     let own = json!(NetworkDetails::schema())["allOf"][1]["properties"].take();
     merge(&mut schemas["Network"]["properties"], own);
 }
 
+/// Returns the JSON Schema keywords to merge into each field, as `(schema, field, keywords)`.
 fn constraints() -> Vec<(&'static str, &'static str, Value)> {
     let limits = Limits::default();
     let name = || json!({"pattern": NAME_PATTERN, "minLength": 1, "maxLength": 63});

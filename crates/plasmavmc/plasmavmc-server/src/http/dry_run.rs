@@ -1,4 +1,4 @@
-//! `/v1/dry-run/plasmavmc`.
+//! Handler for `/v1/dry-run/plasmavmc`.
 
 use std::sync::LazyLock;
 
@@ -10,7 +10,8 @@ use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use plasmavmc_backups::Backups;
 
-/// Add only an operation that changes nothing but the store: none that calls an agent, or writes to an image or a repository.
+/// The operations that support a dry run. An operation may be listed only if it changes nothing outside
+/// Chainfire: it must not call an agent or write to an image or a backup repository.
 pub(super) const OPERATIONS: &[&str] = &[
     "create_vm",
     "get_vm",

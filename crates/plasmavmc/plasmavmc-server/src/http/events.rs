@@ -1,4 +1,4 @@
-//! `/v1/projects/{project}/events`.
+//! Handler for `/v1/projects/{project}/events`.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use iam_client::OpContext;
 use plasmavmc_client::events::{Event, EventQuery, LAST_EVENT};
 use plasmavmc_vms::{App, event};
 
-/// A sign of life so often, for whatever lies between.
+/// Interval of the keep-alive messages that stop proxies from closing an idle stream.
 const SIGN_OF_LIFE: Duration = Duration::from_secs(15);
 
 /// Stream project events
@@ -33,8 +33,8 @@ pub(super) async fn follow(
     headers: HeaderMap,
 ) -> Result<Sse<impl Stream<Item = Result<sse::Event, axum::Error>> + use<>>, ApiError> {
     let last = headers.get(LAST_EVENT).and_then(|id| id.to_str().ok());
-    let told = event::follow(&app, &ctx, &project, last.or(query.after.as_deref())).await?;
-    let events = told.map(|told| {
+    let events = event::follow(&app, &ctx, &project, last.or(query.after.as_deref())).await?;
+    let events = events.map(|told| {
         let told = told.map_err(axum::Error::new)?;
         let mut event = sse::Event::default();
         if let Some(position) = told.position {

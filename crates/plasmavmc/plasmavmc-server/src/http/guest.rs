@@ -1,4 +1,4 @@
-//! `/v1/projects/{project}/vms/{vm}/guest`, `/exec` and `/file`: the guest agent.
+//! Handlers for `/v1/projects/{project}/vms/{vm}/guest`, `/exec` and `/file`, which use the guest agent.
 
 use std::time::Duration;
 
@@ -65,7 +65,8 @@ pub(super) async fn start_exec(
     let access = stream.into_access();
     let watcher = app.clone();
     let (started, response) = tokio::sync::oneshot::channel();
-    // In a task, so that a client that disconnects leaves no command unwatched.
+    // Start the command in a separate task, so that it is watched even if the client disconnects and this
+    // handler is dropped.
     app.tasks().spawn("guest command", Kind::Background, async move {
         let exec = guest.start(&ctx, exec).await;
         let running = exec
@@ -164,7 +165,7 @@ pub(super) async fn read_file(
     Query(ReadQuery { path }): Query<ReadQuery>,
 ) -> Result<Response, ApiError> {
     let guest = Guest::open(&app, &ctx, &project, &vm).await?;
-    // Before the response starts, so that a missing file gets an error status.
+    // Read the first chunk before the response starts, so that a missing file results in an error status.
     let first = guest.read(&path, 0).await?;
     let next =
         |offset: u64, chunk: &[u8]| (chunk.len() == FILE_CHUNK_BYTES).then(|| offset + chunk.len() as u64);
@@ -232,6 +233,7 @@ pub(super) async fn write_file(
             offset += FILE_CHUNK_BYTES as u64;
         }
     }
+    // Write the last partial chunk. An empty upload also needs one write, to create or truncate the file.
     if offset == 0 || !pending.is_empty() {
         guest.write(&path, offset, pending, mode).await?;
     }

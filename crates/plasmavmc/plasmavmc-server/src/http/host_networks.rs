@@ -1,4 +1,5 @@
-//! `/v1/bridged-networks`, the bridged networks that a project may use, and `/v1/overlay`.
+//! Handlers for `/v1/bridged-networks`, for listing the bridged networks that a project may use, and for
+//! `/v1/overlay`.
 
 use axum::extract::State;
 use axum::http::StatusCode;

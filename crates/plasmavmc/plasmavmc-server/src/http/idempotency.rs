@@ -1,6 +1,8 @@
-//! The `Idempotency-Key` header of the operations that store their response in their own transaction.
+//! The `Idempotency-Key` header, for operations that store their response in the same transaction as their
+//! change.
 
-/// Declares the header, which tells `hearth_api` to leave it to the handler.
+/// Declares the header in the OpenAPI document. On a route that declares it, `hearth_api` leaves idempotency
+/// to the handler.
 #[derive(utoipa::IntoParams)]
 #[into_params(parameter_in = Header)]
 #[expect(dead_code, reason = "only the OpenAPI document reads it")]

@@ -1,4 +1,4 @@
-//! `/v1/images` for public images, `/v1/projects/{project}/images` for those of a project.
+//! Handlers for public images (`/v1/images`) and project images (`/v1/projects/{project}/images`).
 
 use axum::body::Body;
 use axum::extract::State;

@@ -1,4 +1,4 @@
-//! The usage of VMs and nodes: history as JSON, and current values for Prometheus.
+//! Handlers for the resource usage of VMs and nodes: history as JSON, and current values for Prometheus.
 
 use axum::extract::State;
 use axum::http::{HeaderMap, header};
@@ -101,7 +101,8 @@ pub(super) async fn scrape_cluster(
     Ok(open_metrics(&headers, text))
 }
 
-/// Prometheus asks for OpenMetrics by name. Browsers and generated clients know it only as plain text.
+/// Builds the scrape response. The OpenMetrics content type is used only if the client accepts it explicitly,
+/// as Prometheus does. Browsers and generated clients get the same text as `text/plain`.
 fn open_metrics(request: &HeaderMap, text: String) -> Response {
     let accept = request
         .get(header::ACCEPT)

@@ -42,14 +42,15 @@ use plasmavmc_backups::Backups;
 use plasmavmc_core::MAX_VOLUME_BYTES;
 use utoipa_axum::router::OpenApiRouter;
 
-/// Largest JSON body: 32 SSH keys of 16 KiB, 256 KiB of user data, and a margin.
+/// Maximum size of a JSON body. It allows for 32 SSH keys of 16 KiB, 256 KiB of user data, and a margin.
 const MAX_JSON_BYTES: usize = 1 << 20;
 
-/// Largest upload: the largest volume, with the headers of its sparse encoding.
+/// Maximum size of an upload: the largest volume plus the headers of its sparse encoding.
 const MAX_UPLOAD_BYTES: u64 = MAX_VOLUME_BYTES + MAX_VOLUME_BYTES / 64;
 const IMAGE_UPLOADS: &[&str] = &["import_image", "import_project_image"];
 
-/// Where `hearth_api` keeps its records. The operations' own idempotency records are under `requests/`.
+/// Key prefix under which `hearth_api` stores its request records. The idempotency records that handlers
+/// write themselves are under `requests/`.
 const FRAME_PREFIX: &str = "/plasmavmc/v1/api/";
 
 fn routes() -> OpenApiRouter<Backups> {
@@ -145,7 +146,8 @@ fn routes() -> OpenApiRouter<Backups> {
         .merge(backup_schedules::routes())
 }
 
-/// What a project can do in a nearly full store: power requests, access rules, and whatever precedes or undoes a deletion.
+/// Project operations that stay available when Chainfire is nearly full: power actions, access rule changes,
+/// and operations that prepare for or undo a deletion.
 const ESSENTIAL: &[&str] = &[
     "start_vm",
     "stop_vm",
@@ -193,7 +195,7 @@ fn api() -> Api<Backups> {
         .edit_document(document::complete)
 }
 
-/// All routes of the REST API, and `others` beside them.
+/// Returns the router of the REST API, merged with the additional routes that the caller passes.
 pub(crate) fn router(app: Backups, chainfire: &Client, others: Router) -> Router {
     let authorizer = app.authorizer().clone();
     let requests = RequestStore::new(chainfire, FRAME_PREFIX, app.tasks(), move |parts| {

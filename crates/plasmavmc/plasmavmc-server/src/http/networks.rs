@@ -1,4 +1,4 @@
-//! `/v1/projects/{project}/networks`.
+//! Handlers for `/v1/projects/{project}/networks`.
 
 use axum::extract::State;
 use axum::http::StatusCode;

@@ -1,4 +1,4 @@
-//! `/v1/projects/{project}/vms/{vm}/nics`.
+//! Handlers for `/v1/projects/{project}/vms/{vm}/nics`.
 
 use axum::extract::State;
 use axum::http::StatusCode;

@@ -1,4 +1,4 @@
-//! `/v1/nodes`.
+//! Handlers for `/v1/nodes`.
 
 use axum::extract::State;
 use axum::http::StatusCode;

@@ -1,4 +1,5 @@
-//! `/v1/projects/{project}/operations`.
+//! Handlers for the operations of a project (`/v1/projects/{project}/operations`) and of the cluster
+//! (`/v1/operations`).
 
 use axum::extract::State;
 use axum::http::StatusCode;

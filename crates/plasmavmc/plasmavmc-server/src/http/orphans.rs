@@ -1,4 +1,4 @@
-//! `/v1/orphans`.
+//! Handlers for `/v1/orphans`: VMs and volumes that exist on a node but belong to no project.
 
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -37,6 +37,7 @@ pub(super) async fn list(
     ListQuery { page, .. }: ListQuery,
 ) -> Result<Json<OrphanPage>, ApiError> {
     let all = orphan::list(&app, &ctx).await?;
+    // Sort VMs before volumes, and then by id.
     let key = |orphan: &Orphan| format!("{} {}", u8::from(orphan.kind != OrphanKind::Vm), orphan.id);
     let (items, next_page_token) = page.select(all.items, key);
     Ok(Json(OrphanPage {

@@ -1,4 +1,4 @@
-//! `/v1/projects/{project}/quota`, `groups` and `explain`.
+//! Handlers for a project's quota, placement groups and placement explanations.
 
 use axum::extract::State;
 use axum::http::StatusCode;

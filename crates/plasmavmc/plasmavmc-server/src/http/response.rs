@@ -5,7 +5,8 @@ use hearth_api::{Json, Pagination, etag_of};
 use hearth_types::PageToken;
 use serde::Serialize;
 
-/// A page of a list whose type in `plasmavmc-client` has no token. Without `limit` it holds all items.
+/// A page of a list, for list types in `plasmavmc-client` that have no page token. If the request has no
+/// `limit`, the page holds all items.
 #[derive(Serialize)]
 pub(super) struct Page<T> {
     pub(super) items: Vec<T>,
@@ -25,7 +26,8 @@ pub(super) fn page_of<T>(page: &Pagination, items: Vec<T>, key: impl Fn(&T) -> S
 /// A resource and its ETag.
 pub(super) type Tagged<T> = ([(HeaderName, HeaderValue); 1], Json<T>);
 
-/// The ETag header for the settings of a resource. Status is left out, so that a report of a node fails no `If-Match`.
+/// Returns the ETag header for the settings of a resource. Callers leave out the status, so that a node's
+/// status report does not make a client's `If-Match` fail.
 pub(super) fn etag(settings: &impl Serialize) -> [(HeaderName, HeaderValue); 1] {
     [(header::ETAG, etag_of(settings))]
 }

@@ -1,4 +1,4 @@
-//! `/v1/projects/{project}/security-groups`, and the security groups of a VM.
+//! Handlers for `/v1/projects/{project}/security-groups`, and for setting the security groups of a VM.
 
 use axum::extract::State;
 use axum::http::StatusCode;

@@ -1,4 +1,4 @@
-//! `/v1/projects/{project}/vms/{vm}/snapshots` and `/clone`.
+//! Handlers for `/v1/projects/{project}/vms/{vm}/snapshots` and `/clone`.
 
 use axum::extract::State;
 use axum::http::StatusCode;

@@ -1,4 +1,4 @@
-//! Storage pools, disk moves and replication.
+//! Handlers for storage pools, disk moves and replication.
 
 use axum::extract::State;
 use axum::http::StatusCode;

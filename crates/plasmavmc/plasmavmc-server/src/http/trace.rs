@@ -1,4 +1,4 @@
-//! `/v1/projects/{project}/network-trace`.
+//! Handler for `/v1/projects/{project}/network-trace`.
 
 use axum::extract::State;
 use hearth_api::{Json, Path, Query};

@@ -1,4 +1,4 @@
-//! `/v1/projects/{project}/trash`.
+//! Handlers for `/v1/projects/{project}/trash`.
 
 use axum::extract::State;
 use axum::http::StatusCode;

@@ -1,7 +1,8 @@
-//! The body of a request to create a VM: a [`VmCreate`], which may have `settings` and give its user data as
-//! `user_data_base64`.
+//! Parses the body of a request to create a VM.
 //!
-//! Those fields are not members of the struct, so that programs that build a `VmCreate` literally keep compiling.
+//! The body is a [`VmCreate`] with extra fields such as `settings` and `user_data_base64`. Those are not
+//! members of the struct, so that client programs that build a `VmCreate` with a struct literal keep
+//! compiling.
 
 use axum::extract::{FromRequest, Request};
 use base64::Engine;
@@ -19,7 +20,7 @@ use serde_json::{Map, Value};
 
 pub(super) const USER_DATA_BASE64: &str = "user_data_base64";
 
-/// The request, with its user data in `user_data` whichever way it came.
+/// Extractor for the request. `user_data` holds the user data whether it was sent as text or as Base64.
 pub(super) struct VmCreateBody(pub(super) VmConfig);
 
 impl FromRequest<plasmavmc_backups::Backups> for VmCreateBody {
@@ -61,7 +62,8 @@ impl FromRequest<plasmavmc_backups::Backups> for VmCreateBody {
     }
 }
 
-/// The stored form of `user_data_base64`. `also_plain`: the request has `user_data` too.
+/// Decodes `user_data_base64` into the form in which user data is stored. Fails if the request also has plain
+/// `user_data`.
 pub(super) fn decode_user_data(
     app: &App,
     encoded: Option<&str>,
@@ -89,7 +91,8 @@ pub(super) fn decode_user_data(
         .into_stored())
 }
 
-/// Goes through text again, because that reader names the field that is wrong.
+/// Deserializes `value`. It is converted back to text first, because axum's JSON reader names the invalid
+/// field in its error and `serde_json::from_value` does not.
 pub(super) fn parse<T: DeserializeOwned>(what: &str, value: &Value) -> Result<T, ApiError> {
     let parsed = axum::Json::<T>::from_bytes(value.to_string().as_bytes());
     parsed.map(|axum::Json(parsed)| parsed).map_err(|why| {

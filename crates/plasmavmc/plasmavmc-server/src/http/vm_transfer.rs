@@ -1,4 +1,4 @@
-//! Import and export of whole VMs.
+//! Handlers that import and export whole VMs.
 
 use axum::body::{Body, HttpBody};
 use axum::extract::State;
