@@ -1,8 +1,11 @@
-//! Locks that keep garbage collection and writers of one namespace apart, also between clusters.
+//! Per-namespace locks that keep garbage collection (exclusive) and backup writers (shared) from running at
+//! the same time, even from different clusters.
 //!
-//! A holder writes its lock and then lists the others, so of two that conflict at least one sees the other. That needs
-//! read-after-write consistency from the store and no conditional writes. A lock expires unless it is refreshed; its
-//! holder stops trusting it long before, which leaves room for clock skew and slow requests.
+//! A holder writes its own lock object and then lists the other locks, so of two conflicting holders at least
+//! one sees the other. This needs read-after-write consistency from the store, but no conditional writes.
+//!
+//! A lock expires unless it is refreshed, so a crashed holder does not block others forever. The holder stops
+//! relying on its lock long before it expires, which leaves a margin for clock skew and slow requests.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -18,19 +21,24 @@ use crate::crypto::random;
 use crate::error::{BackupError, Result};
 
 const REFRESH_PERIOD: Duration = Duration::from_secs(30);
+/// How long after the last refresh a holder may rely on its lock.
 const TRUSTED_MS: u64 = 5 * 60_000;
+/// How long after the last refresh other holders may delete a lock.
 const EXPIRES_MS: u64 = 15 * 60_000;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct LockRecord {
     exclusive: bool,
     holder: String,
-    /// Tells a restarted holder that the locks of its predecessor are dead.
+    /// A random id of the holder's process. It lets a restarted holder recognize the locks of its previous
+    /// process as stale.
     process: String,
     refreshed_at_ms: u64,
 }
 
 impl LockRecord {
+    /// Returns whether this lock has expired or was left by an earlier process of the observer's holder. The
+    /// observer's refresh time serves as the current time.
     fn is_dead(&self, seen_by: &Self) -> bool {
         let predecessor = self.holder == seen_by.holder && self.process != seen_by.process;
         predecessor || seen_by.refreshed_at_ms.saturating_sub(self.refreshed_at_ms) > EXPIRES_MS
@@ -85,7 +93,8 @@ impl Lock {
         }
     }
 
-    /// Call before each step that relies on the lock.
+    /// Fails if the lock has not been refreshed recently enough. Call this before each step that relies on
+    /// the lock.
     pub(crate) fn check(&self) -> Result<()> {
         let trusted = now_ms().saturating_sub(self.refreshed_at_ms.load(Ordering::Relaxed)) <= TRUSTED_MS;
         trusted.then_some(()).ok_or(BackupError::LockLost)
@@ -93,7 +102,7 @@ impl Lock {
 
     pub(crate) async fn release(self) {
         drop(self.stop);
-        // A lock that cannot be removed expires.
+        // If the refresh task cannot delete the lock object, the lock expires on its own.
         let _ = self.refresher.await;
     }
 }
@@ -106,6 +115,7 @@ async fn write(repository: &Repository, object: &str, record: &LockRecord) -> Re
         .await
 }
 
+/// Rewrites the lock object periodically until the [`Lock`] is released or dropped, and then deletes it.
 async fn refresh(
     repository: Repository,
     object: String,
@@ -115,7 +125,8 @@ async fn refresh(
 ) {
     while tokio::time::timeout(REFRESH_PERIOD, &mut stopped).await.is_err() {
         record.refreshed_at_ms = now_ms();
-        // After a gap, somebody may have treated the lock as expired: it is never trusted again.
+        // Once the lock has gone unrefreshed for too long, another holder may have treated it as expired. The
+        // timestamp is then never advanced again, so `Lock::check` keeps failing.
         if write(&repository, &object, &record).await.is_ok()
             && now_ms().saturating_sub(refreshed_at_ms.load(Ordering::Relaxed)) <= TRUSTED_MS
         {
@@ -125,6 +136,7 @@ async fn refresh(
     let _ = repository.store().delete(&object).await;
 }
 
+/// Fails if another live lock conflicts with `own`. Deletes the stale locks that it finds.
 async fn check_others(
     repository: &Repository,
     namespace: &str,

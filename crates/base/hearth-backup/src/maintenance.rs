@@ -10,43 +10,45 @@ use crate::lock::Lock;
 use crate::manifest::{self, BackupFile, check_name};
 use crate::{Manifest, Repository};
 
-/// Objects that garbage collection deletes at once.
+/// Maximum number of concurrent deletions during garbage collection.
 const PARALLEL_DELETES: usize = 8;
-/// Problems that a verification describes.
+/// Maximum number of problems listed in a [`Verification`].
 const MAX_PROBLEMS: usize = 20;
 
-/// The result of reading a whole backup.
+/// The result of verifying a backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Verification {
-    /// Distinct chunks that were read.
+    /// Number of distinct chunks that were read.
     pub chunks: u64,
-    /// Those that are missing or damaged.
+    /// Number of chunks that are missing or damaged.
     pub damaged_chunks: u64,
-    /// What is wrong with the first of them. Empty if the backup is intact.
+    /// Descriptions of the first few damaged chunks. Empty if the backup is intact.
     pub problems: Vec<String>,
 }
 
 /// What garbage collection has removed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Collected {
-    /// Chunks and temporary files.
+    /// Number of chunks and temporary files removed.
     pub objects: u64,
-    /// Their size.
+    /// Total size of the removed objects.
     pub bytes: u64,
 }
 
 impl Repository {
     /// Reads, decrypts and checks every chunk of a backup.
     ///
-    /// A damaged chunk is moved to `damaged/`, so that no later backup builds on it and the next one that has its
-    /// contents stores it again.
+    /// A damaged chunk is moved to `damaged/`, so that no later backup reuses it. The next backup with the
+    /// same contents uploads the chunk again.
     #[hearth_service::boxed]
     pub async fn verify(&self, backup: &Manifest) -> Result<Verification> {
         self.verify_except(backup, &BTreeSet::new()).await
     }
 
-    /// Checks that `backup` is intact if any of the backups that it is to replace is. It reads only the chunks that one of
-    /// those lacks.
+    /// Verifies `backup` before the backups in `replaced` are deleted in its favor.
+    ///
+    /// Data chunks that are part of every replaced backup are skipped, because damage to them affects all of
+    /// those backups too. So if no damage is reported and any replaced backup is intact, `backup` is intact.
     #[hearth_service::boxed]
     pub async fn verify_replacement(
         &self,
@@ -77,6 +79,7 @@ impl Repository {
             let index_chunks = file.index.iter().map(|chunk| chunk.id).collect();
             self.verify_chunks(&backup.namespace, file, index_chunks, &mut report)
                 .await?;
+            // The data chunks can only be listed if the file's index is intact.
             if report.damaged_chunks == before {
                 let index = self.read_index(&backup.namespace, file).await?;
                 let data_chunks = index
@@ -119,7 +122,8 @@ impl Repository {
     async fn verify_chunk(&self, namespace: &str, id: ChunkId) -> Result<()> {
         let mut result = self.read_chunk(namespace, id).await;
         if matches!(result, Err(BackupError::Damaged { .. })) {
-            // Other backups share the chunk: one bad transfer must not take it from them.
+            // Read the chunk again before quarantining it. Other backups share the chunk, and one corrupted
+            // transfer must not break them.
             result = self.read_chunk(namespace, id).await;
         }
         if matches!(result, Err(BackupError::Damaged { .. })) {
@@ -129,6 +133,7 @@ impl Repository {
         result.map(drop)
     }
 
+    /// Moves a damaged chunk to `damaged/`. The original is deleted only after the copy has been written.
     async fn set_aside(&self, namespace: &str, id: ChunkId) -> Result<()> {
         let object = chunk::object_name(namespace, &id);
         if let Some(bytes) = self.store().get(&object).await? {
@@ -139,7 +144,8 @@ impl Repository {
         Ok(())
     }
 
-    /// Removes the chunks of a namespace that no backup needs, and what interrupted writers have left.
+    /// Removes the chunks of a namespace that no backup references, and the temporary files of interrupted
+    /// writes.
     ///
     /// Fails with [`BackupError::Locked`] while a backup is being written. It removes nothing while any backup is
     /// unreadable, since that backup's chunks are unknown.
@@ -153,7 +159,7 @@ impl Repository {
         collected
     }
 
-    /// The space that a namespace's data takes, including garbage that is not collected yet.
+    /// Returns the total size of a namespace's chunks, including garbage that has not been collected yet.
     #[hearth_service::boxed]
     pub async fn stored_bytes(&self, namespace: &str) -> Result<u64> {
         check_name("namespace", namespace)?;
@@ -161,6 +167,8 @@ impl Repository {
         Ok(chunks.iter().map(|chunk| chunk.size_bytes).sum())
     }
 
+    /// Returns the index and data chunks of all backups in `namespace`. Fails if any manifest or index is
+    /// unreadable.
     async fn needed_chunks(&self, namespace: &str) -> Result<HashSet<ChunkId>> {
         let listing = self.list(namespace).await?;
         if let Some((_, error)) = listing.unreadable.into_iter().next() {
@@ -185,6 +193,8 @@ impl Repository {
         Ok(needed)
     }
 
+    /// Deletes unreferenced chunks and temporary files. `lock` must be exclusive, because no manifest
+    /// references the chunks of a backup in progress. The lock is checked again before each deletion.
     pub(crate) async fn sweep(&self, namespace: &str, lock: &Lock) -> Result<Collected> {
         let needed = self.needed_chunks(namespace).await?;
         let mut garbage = Vec::new();

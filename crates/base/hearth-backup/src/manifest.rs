@@ -1,4 +1,4 @@
-//! What a backup consists of.
+//! The manifest: the object that lists a backup's files and metadata.
 
 use hearth_service::format::Format;
 use serde::{Deserialize, Serialize};
@@ -11,40 +11,39 @@ use crate::error::{BackupError, Result};
 const FORMAT: Format = Format::new("the backup", VERSION);
 pub(crate) const VERSION: u32 = 1;
 
-/// A complete backup.
+/// The description of a committed backup.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Manifest {
     pub(crate) version: u32,
-    /// The namespace that it belongs to.
     pub namespace: String,
-    /// Its id in the namespace.
+    /// The backup's id, unique within the namespace.
     pub id: String,
-    /// The caller's description of it.
+    /// Arbitrary metadata supplied by the caller.
     pub metadata: Value,
-    /// Its files, in the order in which they were written.
+    /// The files, in the order in which they were written.
     pub files: Vec<BackupFile>,
-    /// Bytes that it added to the repository, after deduplication and compression.
+    /// Bytes that this backup added to the repository, after deduplication and compression.
     pub added_bytes: u64,
 }
 
 /// A disk or another file of a backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupFile {
-    /// Its name in the backup.
     pub name: String,
-    /// Its size, including zeroes.
+    /// The logical size, including zeroes.
     pub size_bytes: u64,
-    /// The compressed size of its chunks, including those that it shares with other backups.
+    /// The compressed size of the file's chunks, including chunks shared with other backups.
     pub stored_bytes: u64,
+    /// The chunks that hold the file's index, which in turn lists the data chunks.
     pub(crate) index: Vec<ChunkRef>,
 }
 
 /// The backups of a namespace.
 #[derive(Debug, Default)]
 pub struct Listing {
-    /// The readable ones, sorted by id.
+    /// The readable backups, sorted by id.
     pub backups: Vec<Manifest>,
-    /// The ids of those whose manifest is damaged or too new, with the reason.
+    /// The id and error of each backup whose manifest is damaged or has a newer format.
     pub unreadable: Vec<(String, BackupError)>,
 }
 
@@ -52,7 +51,7 @@ pub(crate) fn object_name(namespace: &str, id: &str) -> String {
     format!("backups/{namespace}/{id}")
 }
 
-/// Namespaces and ids become parts of paths and URLs.
+/// Validates a namespace or backup id. Both become parts of paths and URLs.
 pub(crate) fn check_name(what: &str, name: &str) -> Result<()> {
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
     if (1..=128).contains(&name.len()) && name.bytes().all(allowed) {
@@ -64,7 +63,6 @@ pub(crate) fn check_name(what: &str, name: &str) -> Result<()> {
 }
 
 impl Manifest {
-    /// The file of that name.
     #[must_use]
     pub fn file(&self, name: &str) -> Option<&BackupFile> {
         self.files.iter().find(|file| file.name == name)

@@ -1,4 +1,4 @@
-//! Plain files in a backup, for callers that do not work with sparse ranges.
+//! Backing up and restoring whole files, for callers that do not work with sparse ranges.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -18,7 +18,7 @@ fn local(action: &str, name: &str, error: &io::Error) -> BackupError {
     BackupError::Unavailable(format!("cannot {action} `{name}`: {error}"))
 }
 
-/// A temporary file in `directory`. It has no name, so a crash leaves nothing behind.
+/// Creates a temporary file in `directory`. The file is unlinked at once, so a crash leaves nothing behind.
 pub fn scratch_file(directory: &Path) -> Result<File> {
     let path = directory.join(format!(".scratch-{}", hex::encode(random::<8>()?)));
     let mut options = File::options();
@@ -62,13 +62,13 @@ fn chunk_length(remaining: u64) -> usize {
 }
 
 impl Repository {
-    /// The verified contents of a file from its first byte to its last, including zeroes.
+    /// Streams the verified contents of a whole file, including zeroes.
     #[hearth_service::boxed]
     pub async fn read_all(&self, backup: &Manifest, name: &str) -> Result<BoxStream<'static, Result<Bytes>>> {
         self.read_range(backup, name, 0..u64::MAX).await
     }
 
-    /// The part of [`Self::read_all`] that lies in `range`.
+    /// Like [`Self::read_all`], but streams only the bytes in `range`.
     #[hearth_service::boxed]
     pub async fn read_range(
         &self,
@@ -76,6 +76,8 @@ impl Repository {
         name: &str,
         range: Range<u64>,
     ) -> Result<BoxStream<'static, Result<Bytes>>> {
+        // An empty chunk at the end of the range, so that a trailing hole is filled with zeroes like any
+        // other gap.
         let end = (
             backup.file(name).map_or(0, |file| file.size_bytes).min(range.end),
             Bytes::new(),

@@ -17,12 +17,12 @@ use crate::lock::Lock;
 use crate::manifest::{self, Listing, Manifest, check_name};
 use crate::store::{Location, Store};
 
-/// Manifests that a listing reads at once.
+/// Maximum number of manifests that a listing reads concurrently.
 const PARALLEL_MANIFESTS: usize = 16;
-/// Up to this size, a file is read without regard to the bandwidth limit.
+/// Files up to this size are exempt from the download bandwidth limit.
 const SMALL_FILE_BYTES: u64 = 1 << 20;
 
-/// An open repository. Clones are cheap; opening is not, because it stretches the passphrase.
+/// An open repository. Cloning is cheap; opening is expensive, because it derives a key from the passphrase.
 ///
 /// Every method fails with a [`BackupError`].
 #[derive(Clone, Debug)]
@@ -39,14 +39,14 @@ struct Inner {
 impl Repository {
     /// Opens an existing repository.
     ///
-    /// `holder` names this server in locks. It must be the same after a restart, which then frees its old locks at once,
-    /// and no other running process may use it.
+    /// `holder` identifies this server in locks. It must stay the same across restarts, so that a restarted
+    /// server can remove its old locks at once. No other running process may use the same name.
     #[hearth_service::boxed]
     pub async fn open(location: &Location, passphrase: &str, holder: &str) -> Result<Self> {
         Self::unlock(Store::new(location)?, passphrase, holder).await
     }
 
-    /// Opens an existing repository so that every write and deletion fails with the message `why`.
+    /// Opens an existing repository read-only. Every write and deletion fails with `reason` as its message.
     #[hearth_service::boxed]
     pub async fn open_read_only(location: &Location, passphrase: &str, why: String) -> Result<Self> {
         let mut store = Store::new(location)?;
@@ -54,13 +54,13 @@ impl Repository {
         Self::unlock(store, passphrase, "").await
     }
 
-    /// Limits the bytes per second that all clones write and read together, from now on. 0 is unlimited.
+    /// Sets the upload and download limits, in bytes per second, that all clones share. 0 means unlimited.
     pub fn limit_bandwidth(&self, upload: u64, download: u64) {
         self.store().uploads.set(upload);
         self.store().downloads.set(download);
     }
 
-    /// Fails if it was opened read-only.
+    /// Fails if the repository was opened read-only.
     pub fn check_writable(&self) -> Result<()> {
         self.store().check_writable()
     }
@@ -84,7 +84,8 @@ impl Repository {
         })))
     }
 
-    /// Opens the repository at `location`, after creating it, and its directory or bucket, if there is none.
+    /// Opens the repository at `location`. If there is none, creates it first, along with its directory or
+    /// bucket.
     #[hearth_service::boxed]
     pub async fn open_or_create(location: &Location, passphrase: &str, holder: &str) -> Result<Self> {
         match Self::open(location, passphrase, holder).await {
@@ -97,7 +98,7 @@ impl Repository {
         let store = Store::new(location)?;
         store.create(key_file.clone()).await?;
         if store.get(KEY_FILE).await? != Some(key_file) {
-            // Somebody else has created it at the same time.
+            // Another process created the repository concurrently, so use its key.
             return Self::open(location, passphrase, holder).await;
         }
         Ok(Self(Arc::new(Inner {
@@ -108,7 +109,7 @@ impl Repository {
         })))
     }
 
-    /// A random id that tells repositories apart, whatever their location.
+    /// Returns the random id that identifies the repository regardless of its location.
     #[must_use]
     pub fn id(&self) -> &str {
         &self.0.id
@@ -136,7 +137,7 @@ impl Repository {
         }
     }
 
-    /// Seals the master key under another passphrase. The data keeps its keys.
+    /// Re-encrypts the master key with a new passphrase. The data is not re-encrypted.
     #[hearth_service::boxed]
     pub async fn change_passphrase(&self, passphrase: &str) -> Result<()> {
         let key_file = encode_key_file(self.id(), self.key(), passphrase).await?;
@@ -144,7 +145,7 @@ impl Repository {
         self.store().put(KEY_FILE, key_file).await
     }
 
-    /// The namespaces that hold backups or chunks, sorted.
+    /// Returns the namespaces that hold backups or chunks, sorted.
     #[hearth_service::boxed]
     pub async fn namespaces(&self) -> Result<Vec<String>> {
         self.check().await?;
@@ -156,7 +157,7 @@ impl Repository {
         Ok(names.into_iter().collect())
     }
 
-    /// The ids of a namespace's backups, sorted. This reads no manifest.
+    /// Returns the sorted ids of a namespace's backups, without reading their manifests.
     #[hearth_service::boxed]
     pub async fn ids(&self, namespace: &str) -> Result<Vec<String>> {
         check_name("namespace", namespace)?;
@@ -173,7 +174,7 @@ impl Repository {
         Ok(ids)
     }
 
-    /// The backups of a namespace.
+    /// Reads the manifests of all backups in a namespace.
     #[hearth_service::boxed]
     pub async fn list(&self, namespace: &str) -> Result<Listing> {
         let mut manifests = stream::iter(self.ids(namespace).await?)
@@ -196,13 +197,14 @@ impl Repository {
         Ok(listing)
     }
 
-    /// One backup.
+    /// Reads the manifest of a backup.
     #[hearth_service::boxed]
     pub async fn manifest(&self, namespace: &str, id: &str) -> Result<Manifest> {
         let object = checked_object_name(namespace, id)?;
         match self.store().get(&object).await? {
             Some(sealed) => Manifest::open(self.key(), &object, sealed),
             None => {
+                // Distinguish a missing backup from a missing repository, such as an unmounted one.
                 self.check().await?;
                 Err(BackupError::NotFound(id.to_owned()))
             }
@@ -214,7 +216,7 @@ impl Repository {
     pub async fn set_metadata(&self, namespace: &str, id: &str, metadata: Value) -> Result<Manifest> {
         check_name("namespace", namespace)?;
         let lock = Lock::acquire(self, namespace, false).await?;
-        let written = async {
+        let update = async {
             let manifest = Manifest {
                 metadata,
                 ..self.manifest(namespace, id).await?
@@ -222,11 +224,13 @@ impl Repository {
             self.write_manifest(&manifest, &lock).await?;
             Ok(manifest)
         };
-        let written = written.await;
+        let result = update.await;
         lock.release().await;
-        written
+        result
     }
 
+    /// Writes `manifest` if `lock` is still valid. Without the lock, garbage collection may already have
+    /// deleted chunks that the manifest references.
     pub(crate) async fn write_manifest(&self, manifest: &Manifest, lock: &Lock) -> Result<()> {
         lock.check()?;
         self.store()
@@ -242,7 +246,8 @@ impl Repository {
         self.store().delete(&object).await
     }
 
-    /// The verified contents of a file, as offsets and data in ascending order. What lies between them is zeroes.
+    /// Streams the verified contents of a file as `(offset, data)` pairs in ascending order. The gaps between
+    /// them are zeroes.
     #[hearth_service::boxed]
     pub async fn read(
         &self,
@@ -252,7 +257,7 @@ impl Repository {
         self.read_chunks(backup, file, 0..u64::MAX).await
     }
 
-    /// [`Self::read`] for the bytes in `range`.
+    /// Like [`Self::read`], but streams only the bytes in `range`.
     pub(crate) async fn read_chunks(
         &self,
         backup: &Manifest,
@@ -279,7 +284,8 @@ impl Repository {
             let repository = repository.clone();
             let namespace = namespace.clone();
             let offset = offset_of(number);
-            // A task reads ahead while the caller is busy, and never holds its turn at the bandwidth limit unpolled.
+            // Fetch in a separate task, so that reading ahead continues while the caller is busy. An unpolled
+            // future could also hold the throttle's lock and block other transfers.
             let mut task = JoinSet::new();
             task.spawn(async move { repository.fetch_chunk(&namespace, chunk.id, throttled).await });
             async move {

@@ -17,12 +17,12 @@ use crate::repository::checked_object_name;
 const CHUNK: u64 = CHUNK_BYTES as u64;
 const MAX_FILE_BYTES: u64 = CHUNK * u32::MAX as u64;
 
-/// What a writer knows about the chunks of its namespace.
+/// The chunks that exist in the writer's namespace, used for deduplication.
 #[derive(Debug, Default)]
 struct Known {
-    /// Stored sizes, from the listing and from this writer's uploads.
+    /// The stored size of each chunk, from the initial listing and from this writer's uploads.
     sizes: HashMap<ChunkId, u64>,
-    /// Chunks whose stored size is known to be right.
+    /// Chunks whose stored size has been confirmed against a base index or by compressing their contents.
     intact: HashSet<ChunkId>,
     added_bytes: u64,
 }
@@ -39,7 +39,8 @@ impl Uploader {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the chunk, with its sealed bytes unless the repository has them.
+    /// Hashes, compresses and encrypts a chunk. Returns its reference, and the bytes to upload unless the
+    /// repository already has them.
     fn prepare(&self, contents: &[u8]) -> Result<(ChunkRef, Option<Vec<u8>>)> {
         let key = self.repository.key();
         let id = key.hash(&self.namespace, contents);
@@ -57,9 +58,12 @@ impl Uploader {
         let compressed = zstd::bulk::compress(contents, ZSTD_LEVEL).map_err(BackupError::internal)?;
         let size = (compressed.len() + SEAL_OVERHEAD) as u64;
         let mut known = self.known();
-        // Taken as stored from here on: if the upload fails, so does the backup.
+        // The chunk counts as stored from here on. That is safe because a failed upload fails the whole
+        // backup.
         let stored = known.sizes.insert(id, size);
         known.intact.insert(id);
+        // An existing object is reused only if it has the expected size. Otherwise it is overwritten, which
+        // repairs a truncated chunk.
         if stored == Some(size) {
             return Ok((chunk(size)?, None));
         }
@@ -81,14 +85,16 @@ impl Uploader {
     }
 }
 
-/// A backup in progress. Until [`BackupWriter::commit`], it leaves only chunks that garbage collection removes.
+/// A backup in progress. If it is never committed, it leaves only unreferenced chunks, which garbage
+/// collection removes.
 #[derive(Debug)]
 pub struct BackupWriter {
     uploader: Arc<Uploader>,
     lock: Lock,
     id: String,
     files: Vec<BackupFile>,
-    /// A file was begun and not finished, so some chunks that are taken as stored may be missing.
+    /// Set while a file has been started but not finished. Chunks that the inventory counts as stored may
+    /// then be missing, so the backup must not be committed.
     incomplete: bool,
 }
 
@@ -102,6 +108,8 @@ impl Repository {
             return Err(BackupError::AlreadyExists(id.to_owned()));
         }
         let lock = Lock::acquire(self, namespace, false).await?;
+        // List the chunks only while holding the lock, so that garbage collection cannot delete one that this
+        // backup reuses.
         let known = Known {
             sizes: self.list_chunks(namespace).await?,
             ..Known::default()
@@ -121,8 +129,10 @@ impl Repository {
 }
 
 impl BackupWriter {
-    /// Checks that every chunk of an earlier backup is present with the right size. Call it before asking a disk for only
-    /// its changes: on [`BackupError::Damaged`], take a full backup, which also repairs the chunks that it still needs.
+    /// Checks that every chunk of an earlier backup exists and has the right size.
+    ///
+    /// Call this before starting an incremental backup. On [`BackupError::Damaged`], take a full backup
+    /// instead, which also repairs the chunks that it shares with the damaged one.
     #[hearth_service::boxed]
     pub async fn check_base(&self, base: &Manifest) -> Result<()> {
         for file in &base.files {
@@ -150,7 +160,8 @@ impl BackupWriter {
         Ok(index)
     }
 
-    /// Begins a file. What is not written to it is zeroes, or with a `base`, what that file of an earlier backup holds.
+    /// Starts a file. Ranges that are not written read as zeroes or, with a `base`, keep the contents of that
+    /// file from an earlier backup.
     pub async fn file(
         &mut self,
         name: &str,
@@ -192,7 +203,7 @@ impl BackupWriter {
         Ok(())
     }
 
-    /// Makes the backup exist, durably.
+    /// Commits the backup by durably writing its manifest.
     #[hearth_service::boxed]
     pub async fn commit(self, metadata: Value) -> Result<Manifest> {
         self.expect_complete()?;
@@ -213,14 +224,14 @@ impl BackupWriter {
         written.map(|()| manifest)
     }
 
-    /// Gives the backup up. Dropping does the same, without waiting for the lock's release.
+    /// Abandons the backup. Dropping the writer does the same, but does not wait for the lock to be released.
     #[hearth_service::boxed]
     pub async fn abort(self) {
         self.lock.release().await;
     }
 }
 
-/// A file in progress. Ranges have any size and alignment, and come in ascending order.
+/// A file in progress. Ranges may have any size and alignment, but must be written in ascending order.
 #[derive(Debug)]
 pub struct FileWriter<'a> {
     backup: &'a mut BackupWriter,
@@ -228,10 +239,10 @@ pub struct FileWriter<'a> {
     size_bytes: u64,
     index: Index,
     position: u64,
-    /// The chunk that is being filled, by number.
+    /// The number and contents of the chunk that is being filled.
     open: Option<(u32, Vec<u8>)>,
     uploads: JoinSet<Result<(u32, ChunkRef)>>,
-    /// A call has failed or was cancelled.
+    /// Set if a write has failed or was cancelled.
     failed: bool,
 }
 
@@ -242,14 +253,16 @@ impl FileWriter<'_> {
         self.fill(offset, data.len() as u64, Some(data)).await
     }
 
-    /// Writes zeroes. This is needed only over a base.
+    /// Writes zeroes. This is only needed to overwrite data from a base file.
     #[hearth_service::boxed]
     pub async fn zero(&mut self, offset: u64, length: u64) -> Result<()> {
         self.fill(offset, length, None).await
     }
 
+    /// Writes `data`, or zeroes if it is `None`, to the given range.
     async fn fill(&mut self, offset: u64, length: u64, mut data: Option<&[u8]>) -> Result<()> {
         self.expect_sound()?;
+        // Cleared on success, so it stays set if this future fails or is dropped.
         self.failed = true;
         let end = offset.saturating_add(length);
         if offset < self.position || end > self.size_bytes {
@@ -267,9 +280,11 @@ impl FileWriter<'_> {
             if self.open.as_ref().is_some_and(|(open, _)| *open != number) {
                 self.flush().await?;
             }
+            // The whole chunk is overwritten, so its contents in the base need not be read.
             if count == CHUNK_BYTES {
                 self.index.remove(&number);
             }
+            // Zeroing a chunk that is already a hole changes nothing.
             if data.is_none() && self.open.is_none() && !self.index.contains_key(&number) {
                 continue;
             }
@@ -286,6 +301,8 @@ impl FileWriter<'_> {
         Ok(())
     }
 
+    /// Returns the buffer of the current chunk. A new buffer starts with the base's contents for chunk
+    /// `number`, or with zeroes.
     async fn buffer(&mut self, number: u32) -> Result<&mut Vec<u8>> {
         let open = match self.open.take() {
             Some(open) => open,
@@ -306,6 +323,7 @@ impl FileWriter<'_> {
         Ok(&mut self.open.insert(open).1)
     }
 
+    /// Starts uploading the current chunk without its trailing zeroes. An all-zero chunk is not stored.
     #[hearth_service::boxed]
     async fn flush(&mut self) -> Result<()> {
         let Some((number, mut contents)) = self.open.take() else {

@@ -1,4 +1,4 @@
-//! Damage is found, named, and never built on.
+//! Tests that damaged data is detected, reported, and never reused by a new backup.
 
 use std::fs;
 use std::path::Path;
@@ -57,7 +57,7 @@ async fn an_unreadable_manifest_is_listed_and_keeps_all_chunks() {
     back_up(&repository, "a", b"one").await;
     back_up(&repository, "b", b"two").await;
     let backups = directory.path().join("backups").join(PROJECT);
-    // A manifest is bound to its name.
+    // A manifest is authenticated together with its name, so the copy is unreadable.
     fs::copy(backups.join("a"), backups.join("b")).unwrap();
     let listing = repository.list(PROJECT).await.unwrap();
     assert_eq!(

@@ -1,4 +1,4 @@
-//! Repositories in a directory and on a real S3 server.
+//! Integration tests of repositories in a directory and on a real S3 server.
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 mod damage;

@@ -1,4 +1,4 @@
-//! A repository in a directory survives a power cut.
+//! Tests that a repository in a directory survives a power cut.
 
 use hearth_backup::{Location, Repository};
 use serde_json::json;

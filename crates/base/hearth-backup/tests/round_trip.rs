@@ -1,4 +1,4 @@
-//! What is written comes back.
+//! Round-trip tests: backups restore to exactly what was written.
 
 use hearth_backup::{BackupError, CHUNK_BYTES, Keyring, Location, Manifest, Repository, Sealer};
 use rand::rngs::StdRng;
@@ -7,7 +7,8 @@ use serde_json::json;
 
 use crate::support::{MIB, PASSPHRASE, PROJECT, back_up, files, in_directory, noise, restore};
 
-/// Incremental backups of a growing disk, deleted in random order, against copies in memory.
+/// Takes incremental backups of a growing disk, deletes them in random order, and compares each restore with
+/// an in-memory copy.
 pub(crate) async fn random_history(repository: &Repository, seed: u64, rounds: u64) {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut disk = vec![0; 2 * CHUNK_BYTES + 512];
@@ -185,7 +186,7 @@ fn a_sealed_secret_opens_only_with_its_key_and_name() {
     assert_eq!(Sealer::new(Keyring::new([8; 32])).open("target", &sealed), None);
 }
 
-/// A slow machine only adds to the waits.
+/// Only lower bounds on the duration are asserted, so a slow machine cannot fail this test.
 #[tokio::test]
 async fn parallel_chunks_share_the_bandwidth_limits() {
     let (_directory, repository) = in_directory().await;

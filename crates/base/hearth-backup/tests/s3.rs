@@ -1,4 +1,4 @@
-//! The same on SeaweedFS.
+//! Tests of a repository on a real S3 server (SeaweedFS).
 
 use hearth_backup::{BackupError, Location, Repository, S3Location};
 use test_env::S3Server;
@@ -26,7 +26,7 @@ async fn a_real_s3_server_holds_a_repository() {
     let repository = open(location.clone()).await.unwrap();
     random_history(&repository, 1, 4).await;
 
-    // More objects than one page of a listing holds.
+    // At the full test size, there are more objects than fit on one page of a listing.
     let count = test_env::size(3, 1100_u64);
     let mut backup = repository.begin(PROJECT, "many").await.unwrap();
     let mut file = backup.file("disk", count << 22, None).await.unwrap();

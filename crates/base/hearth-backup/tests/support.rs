@@ -1,4 +1,4 @@
-//! Shared by the tests.
+//! Helpers shared by the integration tests.
 
 use std::path::{Path, PathBuf};
 
@@ -24,7 +24,7 @@ pub(crate) async fn in_directory() -> (TempDir, Repository) {
     )
 }
 
-/// Data that does not compress within a block of 64 KiB.
+/// Returns `length` bytes that repeat one random, incompressible 64 KiB block.
 pub(crate) fn noise(seed: u64, length: usize) -> Vec<u8> {
     let mut block = vec![0; 64 << 10];
     StdRng::seed_from_u64(seed).fill_bytes(&mut block);
@@ -33,7 +33,7 @@ pub(crate) fn noise(seed: u64, length: usize) -> Vec<u8> {
     data
 }
 
-/// A full backup with the one file `disk`.
+/// Creates a full backup that has a single file, `disk`.
 pub(crate) async fn back_up(repository: &Repository, id: &str, disk: &[u8]) -> Manifest {
     let mut backup = repository.begin(PROJECT, id).await.unwrap();
     let mut file = backup.file("disk", disk.len() as u64, None).await.unwrap();
@@ -53,7 +53,7 @@ pub(crate) async fn restore(repository: &Repository, id: &str) -> Vec<u8> {
     disk
 }
 
-/// All files below a directory, the largest first.
+/// Lists all files under `directory` recursively, largest first.
 pub(crate) fn files(directory: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(directory).into_iter().flatten() {

@@ -11,7 +11,8 @@
 //! | change a directory | [`create_dir_all`], [`hard_link`], [`rename`], [`remove_file`], [`remove_dir_all`] |
 //! | change a file in place | [`sync_file`] or [`sync_path`] afterwards |
 //!
-//! `cargo xtask tidy` refuses syncs and renames anywhere else. `test_env::power_cut` tests the callers.
+//! `cargo xtask tidy` rejects syncs and renames outside this module. Callers are tested with
+//! `test_env::power_cut`.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind, Write};
@@ -19,53 +20,48 @@ use std::path::Path;
 
 /// The mode of a directory that only its owner may enter.
 pub const PRIVATE_DIR: u32 = 0o700;
-/// The mode of a directory whose permissions the umask decides.
+/// The mode of a directory whose permissions are left to the umask.
 pub const DEFAULT_DIR: u32 = 0o777;
 
-/// Replaces a file atomically, by way of `PATH.new`. Writers of one path must exclude each other.
-///
-/// # Errors
-/// The first failed system call.
+/// Replaces a file atomically, using `PATH.new` as the temporary file. Callers must not write the same path
+/// concurrently.
 pub fn write(path: &Path, contents: &[u8], mode: u32) -> io::Result<()> {
     let temporary = path.with_added_extension("new");
     write_via(&temporary, path, mode, |file| file.write_all(contents))
 }
 
-/// Replaces a file atomically: creates `temporary` with the permission bits `mode`, lets `fill` write it, and commits it.
-/// Windows ignores the mode.
+/// Replaces a file atomically: creates `temporary` with the permission bits `mode`, lets `fill` write it, and
+/// commits it. Windows ignores the mode.
 ///
 /// # Errors
-/// That of `fill`, or the first failed system call. No temporary file is left.
+/// Returns the error of `fill` or of the first failed system call, after removing the temporary file.
 pub fn write_via<T>(
     temporary: &Path,
     path: &Path,
     mode: u32,
     fill: impl FnOnce(&mut File) -> io::Result<T>,
 ) -> io::Result<T> {
-    // A leftover would keep its permissions, and a symbolic link would be written through.
+    // Remove any leftover first. An old file would keep its permissions, and a symbolic link would redirect
+    // the write.
     if_present(fs::remove_file(temporary))?;
     let mut file = create_new(temporary, mode)?;
     let written = fill(&mut file).and_then(|value| commit(&file, temporary, path).map(|()| value));
     if written.is_err() {
-        // It may hold secrets, or the last free blocks of the disk.
+        // The temporary file may hold secrets, or occupy the last free blocks of the disk.
         let _ = fs::remove_file(temporary);
     }
     written
 }
 
-/// Syncs `file`, whose name is `temporary`, and renames it to `path`. Flush any buffer first.
-///
-/// # Errors
-/// The first failed system call.
+/// Syncs `file`, whose current path is `temporary`, and renames it to `path`. The caller must flush any
+/// buffer first.
 pub fn commit(file: &File, temporary: &Path, path: &Path) -> io::Result<()> {
     sync_file(file)?;
     move_entry(temporary, path)
 }
 
-/// Renames a file, a symbolic link or a directory. A file is synced first; what is inside a directory must be durable already.
-///
-/// # Errors
-/// The first failed system call.
+/// Renames a file, a symbolic link or a directory. A file is synced first; the contents of a directory must
+/// already be durable.
 pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
     if fs::symlink_metadata(from)?.is_file() {
         sync_path(from)?;
@@ -73,18 +69,14 @@ pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
     move_entry(from, to)
 }
 
-/// Renames without any sync. Only for what is void or rebuilt after a reboot, such as a socket or a process id, and for logs.
-///
-/// # Errors
-/// When the rename fails.
+/// Renames without syncing. Use this only for logs, and for files that a reboot makes obsolete or recreates,
+/// such as sockets and pid files.
 pub fn rename_volatile(from: &Path, to: &Path) -> io::Result<()> {
     fs::rename(from, to)
 }
 
-/// Swaps two durable directories in one step. Returns false, and changes nothing, if the file system cannot do that.
-///
-/// # Errors
-/// The first failed system call.
+/// Atomically swaps two durable directories. Returns false, and changes nothing, if the file system does not
+/// support that.
 #[cfg(target_os = "linux")]
 pub fn exchange(first: &Path, second: &Path) -> io::Result<bool> {
     use nix::errno::Errno;
@@ -97,19 +89,14 @@ pub fn exchange(first: &Path, second: &Path) -> io::Result<bool> {
     }
 }
 
-/// Gives a durable file a second name.
-///
-/// # Errors
-/// The first failed system call.
+/// Creates a hard link to a file that is already durable.
 pub fn hard_link(original: &Path, link: &Path) -> io::Result<()> {
     fs::hard_link(original, link)?;
     sync_parent(link)
 }
 
-/// Creates a directory and its missing parents with the permission bits `mode`. An existing directory costs no sync.
-///
-/// # Errors
-/// The first failed system call.
+/// Creates a directory and its missing parents with the permission bits `mode`. Syncs nothing if the
+/// directory already exists.
 pub fn create_dir_all(path: &Path, mode: u32) -> io::Result<()> {
     if path.as_os_str().is_empty() || path.is_dir() {
         return Ok(());
@@ -119,15 +106,13 @@ pub fn create_dir_all(path: &Path, mode: u32) -> io::Result<()> {
     }
     match create_dir(path, mode) {
         Err(error) if !path.is_dir() => Err(error),
-        // A concurrent caller that has created it may not have synced it yet.
+        // Also sync if a concurrent caller created the directory, because that caller may not have synced it
+        // yet.
         _ => sync_parent(path),
     }
 }
 
 /// Removes a file, if it exists.
-///
-/// # Errors
-/// The first failed system call.
 pub fn remove_file(path: &Path) -> io::Result<()> {
     if if_present(fs::remove_file(path))? {
         sync_parent(path)?;
@@ -135,10 +120,8 @@ pub fn remove_file(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Removes a directory with its contents, if it exists. A power cut during the call may leave any part of them.
-///
-/// # Errors
-/// The first failed system call.
+/// Removes a directory with its contents, if it exists. A power cut during the call may leave any part of the
+/// contents.
 pub fn remove_dir_all(path: &Path) -> io::Result<()> {
     if if_present(fs::remove_dir_all(path))? {
         sync_parent(path)?;
@@ -149,60 +132,45 @@ pub fn remove_dir_all(path: &Path) -> io::Result<()> {
 /// Syncs the contents of an open file or device, but not its name.
 ///
 /// # Errors
-/// When the sync fails. What is on the disk is unknown then.
+/// If the sync fails, the contents on disk are unknown.
 pub fn sync_file(file: &File) -> io::Result<()> {
     file.sync_all()
 }
 
 /// Syncs the contents and the name of a file that was created as `path`.
-///
-/// # Errors
-/// The first failed system call.
 pub fn sync_new_file(file: &File, path: &Path) -> io::Result<()> {
     sync_file(file)?;
     sync_parent(path)
 }
 
 /// Syncs the contents of a file that any process has written, but not its name.
-///
-/// # Errors
-/// The first failed system call.
 pub fn sync_path(path: &Path) -> io::Result<()> {
-    // Windows syncs only through a handle that may write.
+    // Windows can only sync a handle that has write access.
     sync_file(&File::options().read(true).write(cfg!(windows)).open(path)?)
 }
 
-/// Syncs the names in a directory. Does nothing where that is impossible: on Windows, on some network and FUSE file systems,
-/// and in a directory that the user may write but not read.
-///
-/// # Errors
-/// Any other failure.
+/// Syncs a directory's entries. Does nothing where that is impossible: on Windows, on some network and FUSE
+/// file systems, and in a directory that the user may write but not read.
 pub fn sync_dir(dir: &Path) -> io::Result<()> {
     if cfg!(windows) {
         return Ok(());
     }
-    let opened = match File::open(dir) {
+    let handle = match File::open(dir) {
         Err(error) if error.kind() == ErrorKind::PermissionDenied => return Ok(()),
-        opened => opened?,
+        result => result?,
     };
-    match opened.sync_all() {
+    match handle.sync_all() {
         Err(error) if matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::Unsupported) => Ok(()),
-        synced => synced,
+        result => result,
     }
 }
 
-/// Syncs the directory that has, or had, the name `path`.
-///
-/// # Errors
-/// As [`sync_dir`].
+/// Syncs the parent directory of `path`, which makes the creation or removal of `path` durable.
 pub fn sync_parent(path: &Path) -> io::Result<()> {
     sync_dir(parent_of(path))
 }
 
-/// Syncs a directory and everything below it, but not its own name.
-///
-/// # Errors
-/// The first failed system call.
+/// Syncs a directory and everything under it, but not its own name.
 pub fn sync_tree(dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
@@ -221,7 +189,8 @@ fn move_entry(from: &Path, to: &Path) -> io::Result<()> {
     sync_parents(from, to)
 }
 
-/// The destination comes first, so that a power cut in between leaves two names and not none.
+/// Syncs the parent directories after a rename. The destination is synced first, so that a power cut in
+/// between leaves the file under both names instead of neither.
 fn sync_parents(from: &Path, to: &Path) -> io::Result<()> {
     sync_parent(to)?;
     if parent_of(from) != parent_of(to) {
@@ -235,7 +204,7 @@ fn parent_of(path: &Path) -> &Path {
     parent.unwrap_or(Path::new("."))
 }
 
-/// Whether there was something to remove.
+/// Treats `NotFound` as success. Returns whether anything was removed.
 fn if_present(removal: io::Result<()>) -> io::Result<bool> {
     match removal {
         Ok(()) => Ok(true),

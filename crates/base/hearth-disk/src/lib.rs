@@ -1,12 +1,13 @@
-//! Local disks: file operations that survive a power cut, free space, and the reserve that bulk writes leave.
+//! Local disk helpers: file operations that survive a power cut, and checks that bulk writes leave a reserve
+//! of free space.
 //!
-//! It does not know what is written.
+//! This crate knows nothing about the contents of the files.
 //!
 //! Entry points: [`durable`], [`Space`], [`check_room`].
 //!
 //! Invariants:
 //! - [`durable`] is the only product code that syncs or renames a file, apart from the storage libraries;
-//! - a file system that reports no size, as some FUSE ones do, is never taken for full.
+//! - a file system that reports no size, as some FUSE file systems do, is never treated as full.
 
 pub mod durable;
 #[cfg(target_os = "linux")]

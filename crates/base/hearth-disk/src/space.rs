@@ -1,22 +1,22 @@
-//! Free disk space, and the reserve that bulk writes leave to guests and to the cluster's stores.
+//! Free disk space, and the reserve that bulk writes must leave for guests and the cluster's databases.
 
 use std::io;
 use std::path::Path;
 
-/// Images, backups, merges and copies leave this much free on a file system.
+/// Free space that images, backups, merges and copies must leave on a file system.
 pub const RESERVE_BYTES: u64 = 256 << 20;
 
-/// The space of a file system.
+/// The size and free space of a file system.
 #[derive(Clone, Copy, Debug)]
 pub struct Space {
-    /// What an unprivileged user can still write.
+    /// Bytes available to an unprivileged user.
     pub free_bytes: u64,
-    /// Its size.
     pub total_bytes: u64,
 }
 
 impl Space {
-    /// Of the file system on which `path` is, or would be created. `None` if it reports no size.
+    /// Measures the file system that holds `path`, or would hold it once created. Returns `None` if the file
+    /// system reports no size.
     #[must_use]
     pub fn of(path: &Path) -> Option<Self> {
         let found = path
@@ -29,23 +29,21 @@ impl Space {
         })
     }
 
-    /// [`RESERVE_BYTES`], or a quarter of a small file system.
+    /// Returns [`RESERVE_BYTES`], capped at a quarter of the file system's size.
     #[must_use]
     pub fn reserve_bytes(self) -> u64 {
         RESERVE_BYTES.min(self.total_bytes / 4)
     }
 
-    /// Whether writing `bytes` leaves the reserve.
+    /// Returns whether the reserve would still be free after writing `bytes`.
     #[must_use]
     pub fn has_room(self, bytes: u64) -> bool {
         self.free_bytes >= self.reserve_bytes().saturating_add(bytes)
     }
 }
 
-/// Checks that the reserve at `path` is untouched. Call it between the blocks of a long write.
-///
-/// # Errors
-/// [`io::ErrorKind::StorageFull`].
+/// Fails with [`io::ErrorKind::StorageFull`] if the free space at `path` is below the reserve. Call this
+/// between the blocks of a long write.
 pub fn check_room(path: &Path) -> io::Result<()> {
     match Space::of(path) {
         Some(space) if !space.has_room(0) => Err(io::ErrorKind::StorageFull.into()),

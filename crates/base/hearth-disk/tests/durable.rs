@@ -1,4 +1,4 @@
-//! Each durable operation, checked against a power cut, and the reserve of free space.
+//! Tests of the durable file operations under a simulated power cut, and of the free-space reserve.
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 use std::fs::{self, File};

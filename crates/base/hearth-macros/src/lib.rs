@@ -1,6 +1,6 @@
 //! Procedural macros, which `hearth-service` re-exports.
 //!
-//! It does not know any service.
+//! This crate does not depend on any service.
 //!
 //! Entry points: [`macro@boxed`].
 //!
@@ -14,8 +14,9 @@ use syn::{Error, FnArg, ItemFn, Lifetime, Pat, ReturnType, parse_macro_input, pa
 
 /// Makes a non-generic `async fn` return a boxed `Send` future.
 ///
-/// An `async fn` is compiled, and proved `Send`, again in every crate that awaits it. A boxed one is compiled once, in
-/// its own crate, for one allocation per call. Use it on large functions that other crates await.
+/// An `async fn` is compiled, and checked for `Send`, again in every crate that awaits it. A boxed function
+/// is compiled once, in its own crate, at the cost of one allocation per call. Use this on large functions
+/// that other crates await.
 #[proc_macro_attribute]
 pub fn boxed(arguments: TokenStream, item: TokenStream) -> TokenStream {
     parse_macro_input!(arguments as syn::parse::Nothing);
@@ -101,6 +102,6 @@ impl VisitMut for NameLifetimes {
         }
     }
 
-    /// The lifetimes in `Fn(&T)` belong to the closure.
+    /// Skips `Fn(&T)` arguments, whose elided lifetimes belong to the closure.
     fn visit_parenthesized_generic_arguments_mut(&mut self, _: &mut syn::ParenthesizedGenericArguments) {}
 }

@@ -1,4 +1,4 @@
-//! A boxed function against the rules of `async fn`.
+//! Tests that a `#[boxed]` function behaves like an `async fn`.
 
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};

@@ -1,6 +1,6 @@
 //! Sends plain-text mail by SMTP, for Aegis and the monitor.
 //!
-//! What it does not know: where the settings are stored, who may send, or when to retry.
+//! This crate does not know where the settings are stored, who may send, or when to retry.
 //!
 //! Entry points: [`SmtpServer`], [`is_address`], [`parse_ca`].
 //!
@@ -24,24 +24,22 @@ use rustls::pki_types::pem::PemObject as _;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-/// The longest that sending one message may take.
+/// Time limit for sending one message.
 const TIMEOUT: Duration = Duration::from_secs(20);
 const MAX_SENDER_BYTES: usize = 500;
 
-/// Validated SMTP settings. Callers store them sealed.
+/// Validated SMTP settings. They include the password, so callers store them encrypted.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct SmtpServer {
     /// The host name or IP address.
     pub host: String,
-    /// The port.
     pub port: u16,
-    /// The encryption.
     pub security: SmtpSecurity,
-    /// The sender.
+    /// The sender's mailbox, such as `Example <id@example.org>`.
     pub from: String,
     /// The username and password.
     pub login: Option<(String, String)>,
-    /// CA certificates, PEM.
+    /// CA certificates in PEM format to trust instead of the default roots.
     pub ca: Option<String>,
 }
 
@@ -51,18 +49,16 @@ impl fmt::Debug for SmtpServer {
     }
 }
 
-/// A message.
+/// A plain-text message to send.
 #[derive(Debug)]
 pub struct Mail<'a> {
-    /// The sender's name, unless the settings have one.
+    /// The sender's display name, used if the settings do not include one.
     pub sender_name: &'a str,
     /// The host name for `EHLO`.
     pub client_host: Option<&'a str>,
     /// The recipients' addresses.
     pub to: &'a [String],
-    /// The subject.
     pub subject: String,
-    /// The text.
     pub body: String,
 }
 
@@ -70,7 +66,7 @@ fn invalid(message: &str) -> ApiError {
     ApiError::new(ErrorKind::InvalidArgument, message)
 }
 
-/// Whether `text` is a bare mail address.
+/// Returns whether `text` is a mail address without a display name.
 #[must_use]
 pub fn is_address(text: &str) -> bool {
     text.parse::<lettre::Address>().is_ok()
@@ -78,19 +74,19 @@ pub fn is_address(text: &str) -> bool {
 
 /// Sets the process's default TLS provider, which client libraries use.
 pub fn install_tls_provider() {
-    // Fails if there is one already, which is as good.
+    // This fails only if a provider is already installed, which is fine.
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
 }
 
-/// Reads the CA certificates of a server outside the cluster.
+/// Parses the CA certificates of a server outside the cluster.
 ///
 /// # Errors
-/// 400.
+/// Returns `InvalidArgument` unless `pem` holds only valid certificates.
 pub fn parse_ca(pem: &str) -> Result<RootCertStore, ApiError> {
     let mut roots = RootCertStore::empty();
     let (added, refused) =
         roots.add_parsable_certificates(CertificateDer::pem_slice_iter(pem.as_bytes()).flatten());
-    // The text is shown to viewers later.
+    // Reject private keys, because the PEM text is later shown to users who can view the settings.
     if added == 0 || refused > 0 || pem.contains("PRIVATE KEY") {
         return Err(invalid("`ca` must hold only CA certificates in PEM format")
             .hint("convert a DER file with `openssl x509 -inform der -in FILE`"));
@@ -102,7 +98,7 @@ impl SmtpServer {
     /// Validates the settings and fills in the defaults.
     ///
     /// # Errors
-    /// 400.
+    /// Returns `InvalidArgument` for the first invalid setting.
     pub fn new(settings: &SmtpSettings) -> Result<Self, ApiError> {
         let host = settings.host.trim().to_owned();
         if host.parse::<std::net::IpAddr>().is_err()
@@ -153,7 +149,7 @@ impl SmtpServer {
         })
     }
 
-    /// The settings without the password.
+    /// Returns the settings without the password, for API responses.
     #[must_use]
     pub fn into_view(self) -> SmtpSettings {
         let mut view = SmtpSettings::default();
@@ -200,7 +196,7 @@ impl SmtpServer {
     /// Sends a message.
     ///
     /// # Errors
-    /// The reason, on one short line.
+    /// Returns a single-line description of the failure, cut to 300 characters.
     #[hearth_service::boxed]
     pub async fn send(&self, mail: Mail<'_>) -> Result<(), String> {
         let sent = tokio::time::timeout(TIMEOUT, self.submit(mail)).await;

@@ -1,4 +1,4 @@
-//! Gives a node another address, or its first one.
+//! Assigns or changes a node's address.
 
 use std::io::ErrorKind;
 use std::net::IpAddr;
@@ -10,12 +10,14 @@ use crate::cluster_file::ClusterFile;
 use crate::{Layout, NodeError, SpecFile, pki};
 
 impl Layout {
-    /// The node in `data` as it would be at `address`; `None` if it has that address. Writes nothing.
+    /// Returns the layout that the node in `data` would have at `address`, or `None` if it already has that
+    /// address. Writes nothing.
     ///
     /// # Errors
-    /// When the node cannot have an address, or another tool manages its spec.
+    /// Fails if the node cannot have an address, or another tool manages its spec.
     pub fn with_address(data: &Path, address: IpAddr) -> Result<Option<Self>, NodeError> {
-        // Not `load`: an interrupted change leaves the two files at different addresses.
+        // `load` would fail after an interrupted change, which leaves different addresses in `node.toml` and
+        // `cluster.toml`.
         let before = Self::as_created(data)?;
         if before.spec.address == Some(address) {
             return Ok(None);
@@ -31,7 +33,8 @@ impl Layout {
             return Err(NodeError::invalid("address", reason));
         }
         if !spec.joined {
-            // It follows the address. Aegis keeps accepting the old issuer, which other nodes may still use.
+            // Let the issuer be derived from the new address. Aegis keeps accepting the old issuer, which
+            // other nodes may still use.
             spec.issuer = None;
         }
         if let Some(overrides) = spec.overrides.remove("chainfire-1") {
@@ -43,13 +46,15 @@ impl Layout {
         Self::new(data, spec).map(Some)
     }
 
-    /// Makes the result of [`Layout::with_address`] the node in its data directory. Its processes must be stopped.
-    /// `conf/cluster.toml` is written last, so an interrupted change is completed by repeating it.
+    /// Writes the result of [`Layout::with_address`] to the data directory. The node's processes must be
+    /// stopped.
     ///
-    /// # Errors
-    /// When a file cannot be written.
+    /// `conf/cluster.toml` is written after the other files that hold the address, so repeating an
+    /// interrupted change completes it.
     pub fn save_address(&self) -> Result<(), NodeError> {
         let before = Self::as_created(&self.data)?;
+        // Setting the first address renames the Chainfire member, so move its data and configuration to the
+        // new name.
         let members = before.processes_of("chainfire").into_iter();
         for (old, new) in members.zip(self.processes_of("chainfire")) {
             for path in [Self::state, Self::conf, Self::baseline_path] {
@@ -67,7 +72,7 @@ impl Layout {
         self.sync()
     }
 
-    /// The machine name that the node was created with, if it has an address.
+    /// Returns the machine name in `conf/cluster.toml`, which only a node with an address has.
     pub(crate) fn recorded_machine_name(&self) -> Option<String> {
         ClusterFile::read(&self.data).ok()??.machine_name()
     }

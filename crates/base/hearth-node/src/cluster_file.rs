@@ -1,7 +1,8 @@
-//! `conf/cluster.toml`: the choices that a node was created with, in the format of release 0.1.0.
+//! `conf/cluster.toml`: the settings that a node was created with, in the format of release 0.1.0.
 //!
-//! It is written last, and again only when the address changes, so it marks a finished node. It is the source of the spec of a 0.1.0 node, and the
-//! record that the spec's immutable settings are checked against.
+//! The file is written as the last step of creating a node, so its existence marks the node as complete. It
+//! is rewritten only when the address changes. The spec of a 0.1.0 node is inferred from it, and the spec's
+//! immutable settings are checked against it.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -16,13 +17,14 @@ use crate::{Layout, NodeError, NodeSpec, Peer, document};
 pub(crate) struct ClusterFile {
     domain: String,
     nodes: u32,
-    /// 0 on a compute-only node.
+    /// Number of local Chainfire members; 0 on a compute-only node.
     members: u32,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     base_port: Option<u16>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     machine: Option<Machine>,
-    /// The name of a node without `machine`. It is kept in a comment, because 0.1.0 refuses unknown keys.
+    /// The node's name if `machine` is unset. It is stored in a TOML comment, because 0.1.0 rejects unknown
+    /// keys.
     #[serde(skip)]
     name: Option<Name>,
 }
@@ -35,7 +37,7 @@ struct Machine {
     name: String,
     address: IpAddr,
     issuer: String,
-    /// Empty on the first node.
+    /// The peers of a joined node. Empty on the cluster's first node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     others: Vec<Other>,
 }
@@ -47,7 +49,8 @@ struct Other {
     address: IpAddr,
 }
 
-/// Release 0.1.0 named the nodes of a single machine `node01`, `node02`...
+/// The name of a node whose file has no name comment. Release 0.1.0 named the nodes of a single machine
+/// `node01`, `node02` and so on.
 const FIRST_RELEASE_NAME: &str = "node01";
 const NAME_COMMENT: &str = "# Node name: ";
 
@@ -112,7 +115,8 @@ impl ClusterFile {
         }
     }
 
-    /// The spec of a node that release 0.1.0 created.
+    /// Infers a spec from this file, for a node that has no `node.toml`, such as one created by release
+    /// 0.1.0.
     pub(crate) fn spec(&self) -> Result<NodeSpec, NodeError> {
         let others = self.machine.iter().flat_map(|machine| &machine.others);
         let mut spec = NodeSpec {
@@ -131,7 +135,7 @@ impl ClusterFile {
                 .collect(),
             ..NodeSpec::new(self.name()?.clone())
         };
-        // A node that never had a store member must not start one because its spec was deleted.
+        // A node that never had a Chainfire member must not start one just because its spec was deleted.
         if self.members == 0 {
             spec.roles = vec![crate::RoleSet::Compute];
         }
@@ -144,6 +148,7 @@ impl ClusterFile {
             .is_some_and(|machine| !machine.others.is_empty())
     }
 
+    /// Fails if `spec` changes a setting that is fixed when the node is created.
     pub(crate) fn check_unchanged(&self, spec: &NodeSpec) -> Result<(), NodeError> {
         fn same<T: PartialEq + ToString>(
             key: &'static str,

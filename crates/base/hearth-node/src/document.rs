@@ -11,10 +11,10 @@ use toml_edit::{DocumentMut, Item, TableLike};
 
 use crate::NodeError;
 
-/// The largest configuration file.
+/// Maximum size of a configuration file.
 const MAX_BYTES: u64 = 4 << 20;
 
-/// The text of a file; `None` if it does not exist.
+/// Reads a text file. Returns `None` if it does not exist.
 pub(crate) fn read(path: &Path) -> Result<Option<String>, NodeError> {
     let mut bytes = vec![];
     match std::fs::File::open(path).and_then(|file| file.take(MAX_BYTES + 1).read_to_end(&mut bytes)) {
@@ -34,7 +34,8 @@ pub(crate) fn read(path: &Path) -> Result<Option<String>, NodeError> {
     }
 }
 
-/// The contents of a file in `conf/`, without its `version`.
+/// Parses a file in `conf/` after checking its format `version`, which is left out of the result. Returns
+/// `None` if the file does not exist.
 pub(crate) fn load<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, NodeError> {
     let Some(text) = read(path)? else {
         return Ok(None);
@@ -45,7 +46,8 @@ pub(crate) fn load<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, NodeEr
         .map_err(|error| NodeError::parse(path, error))
 }
 
-/// Changes `text`, whose contents are `old`, to have the contents `new`. New top-level keys are added in `order`.
+/// Rewrites `text`, which parses to `old`, so that it parses to `new`. New top-level keys are added in
+/// `order`.
 pub(crate) fn update(
     text: &str,
     old: &Table,
@@ -75,7 +77,7 @@ fn update_table(target: &mut dyn TableLike, old: &Table, new: &Table, order: &[&
                 }
             }
             (Some(Item::Value(slot)), _, _) => {
-                // The decor is the comment at the end of the line.
+                // Preserve the value's decor, which holds any trailing comment.
                 let decor = slot.decor().clone();
                 *slot = inline_value(value);
                 *slot.decor_mut() = decor;
@@ -86,6 +88,7 @@ fn update_table(target: &mut dyn TableLike, old: &Table, new: &Table, order: &[&
     }
 }
 
+/// Converts a value to a document item, using `[table]` and `[[array]]` sections where possible.
 fn item(value: &Value) -> Item {
     let table = |contents: &Table| {
         let mut table = toml_edit::Table::new();

@@ -1,4 +1,4 @@
-//! Why a node's configuration cannot be used.
+//! The crate's error type.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -7,7 +7,7 @@ use hearth_service::format::VersionError;
 use hearth_service::pki::PkiError;
 use hearth_types::ErrorKind;
 
-/// Why a node's configuration cannot be read, changed or written.
+/// An error in reading, changing or writing a node's configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
     /// The data directory holds no node.
@@ -18,19 +18,16 @@ pub enum NodeError {
     /// A file cannot be read or written.
     #[error("cannot {action} `{path}`")]
     Io {
-        /// What was attempted.
+        /// The failed action, such as `read`.
         action: &'static str,
-        /// The file.
         path: PathBuf,
-        /// The system's error.
         source: io::Error,
     },
     /// A file is malformed.
     #[error("the configuration file `{path}` is not valid: {message}")]
     Parse {
-        /// The file.
         path: PathBuf,
-        /// Position and reason.
+        /// The position and cause of the error.
         message: String,
     },
     /// A setting has an unusable value.
@@ -54,7 +51,7 @@ pub enum NodeError {
     /// The spec belongs to a configuration management system.
     #[error("`{0}` is a symbolic link, so another tool (such as NixOS) manages it; make the change there")]
     ManagedElsewhere(PathBuf),
-    /// A newer build wrote a file.
+    /// A file was written by a newer build.
     #[error(transparent)]
     Version(#[from] VersionError),
     /// A certificate cannot be issued, or a file cannot be replaced.
@@ -63,7 +60,7 @@ pub enum NodeError {
 }
 
 impl NodeError {
-    /// The kind, for exit codes.
+    /// Returns the error kind, which determines the exit code.
     #[must_use]
     pub const fn kind(&self) -> ErrorKind {
         match self {

@@ -1,4 +1,4 @@
-//! A spec in its data directory: processes, ports, URLs and paths.
+//! [`Layout`]: the processes, ports, URLs and paths that follow from a node's spec and data directory.
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -15,9 +15,8 @@ use crate::{NodeError, NodeSpec, SpecFile};
 pub struct Layout {
     /// The data directory, as an absolute path.
     pub data: PathBuf,
-    /// The spec.
     pub spec: NodeSpec,
-    /// The machine's memory.
+    /// The host's total memory.
     pub memory_mib: u64,
     /// Leaves out the roles that release 0.1.0 did not have, to reproduce the files that it wrote.
     pub(crate) first_release_only: bool,
@@ -26,22 +25,23 @@ pub struct Layout {
 /// One process of a node.
 #[derive(Clone, Debug)]
 pub struct Process {
-    /// Its name on this machine: that of its configuration file, certificate, log, pid file and data directory.
+    /// The name on this host. It names the process's configuration file, certificate, log, pid file and data
+    /// directory.
     pub name: String,
-    /// Its name in logs and metrics, unique in the cluster.
+    /// The name in logs and metrics, which is unique in the cluster.
     pub cluster_name: String,
-    /// Its row of the role table.
+    /// The process's entry in the role table.
     pub role: &'static Role,
-    /// The node that it belongs to.
+    /// The name of the node that the process belongs to.
     pub node: String,
-    /// The path in its certificate.
+    /// The identity path in the process's certificate.
     pub identity: String,
-    /// Its ports, in the order of [`Role::ports`].
+    /// The port numbers, in the order of [`Role::ports`].
     pub ports: Vec<u16>,
 }
 
 impl Process {
-    /// The loopback address of its port number `index`.
+    /// Returns the loopback address for the port at `index` in [`Self::ports`].
     #[must_use]
     pub fn listen(&self, index: usize) -> Option<SocketAddr> {
         self.ports
@@ -51,10 +51,10 @@ impl Process {
 }
 
 impl Layout {
-    /// A node that need not exist yet. Does not validate the spec.
+    /// Creates the layout of a node that need not exist yet. Does not validate the spec.
     ///
     /// # Errors
-    /// When the path cannot be made absolute, or is not UTF-8.
+    /// Fails if the path cannot be made absolute, or is not UTF-8.
     pub fn new(data: &Path, spec: NodeSpec) -> Result<Self, NodeError> {
         let mut absolute =
             std::path::absolute(data).map_err(NodeError::io("use the data directory", data))?;
@@ -73,16 +73,18 @@ impl Layout {
         })
     }
 
-    /// Whether `hearth up`, `hearth cluster init` or `hearth join` has finished creating a node here.
+    /// Returns whether `hearth up`, `hearth cluster init` or `hearth join` has finished creating a node in
+    /// `data`.
     #[must_use]
     pub fn exists(data: &Path) -> bool {
         ClusterFile::path(data).exists()
     }
 
-    /// The node in a data directory. Infers the spec of one from release 0.1.0, and writes nothing.
+    /// Loads the node in a data directory. For a node from release 0.1.0, the spec is inferred. Writes
+    /// nothing.
     ///
     /// # Errors
-    /// When there is no node, or its spec is unreadable, invalid, or differs in a setting that cannot change.
+    /// Fails if there is no node, or its spec is unreadable, invalid, or changes an immutable setting.
     pub fn load(data: &Path) -> Result<Self, NodeError> {
         let created = ClusterFile::read(data)?.ok_or_else(|| NodeError::NotInitialized(data.to_owned()))?;
         let Some(file) = SpecFile::read(&SpecFile::path(data))? else {
@@ -93,24 +95,19 @@ impl Layout {
         Self::new(data, spec)
     }
 
-    /// The node as it was created, for when its spec cannot be read.
-    ///
-    /// # Errors
-    /// When there is no node.
+    /// Loads the node from `conf/cluster.toml` alone, for use when its spec cannot be read.
     pub fn as_created(data: &Path) -> Result<Self, NodeError> {
         let created = ClusterFile::read(data)?.ok_or_else(|| NodeError::NotInitialized(data.to_owned()))?;
         Self::new(data, created.spec()?)
     }
 
-    /// Checks that the spec keeps the settings that the node was created with, if it exists.
-    ///
-    /// # Errors
-    /// [`NodeError::Immutable`].
+    /// Fails with [`NodeError::Immutable`] if the node exists and the spec changes a setting that was fixed
+    /// at its creation.
     pub fn check_unchanged(&self) -> Result<(), NodeError> {
         ClusterFile::read(&self.data)?.map_or(Ok(()), |created| created.check_unchanged(&self.spec))
     }
 
-    /// All processes, in the order of the role table.
+    /// Returns all processes, in the order of the role table.
     #[must_use]
     pub fn processes(&self) -> Vec<Process> {
         let spec = &self.spec;
@@ -119,6 +116,7 @@ impl Layout {
         roles.retain(|role| !self.first_release_only || role.is_in_first_release());
         let mut all = vec![];
         for role in roles {
+            // Several processes of one role use consecutive blocks of ports.
             let stride = u16::try_from(role.ports.len()).unwrap_or_default();
             for (name, index) in spec.process_names(role).into_iter().zip(0_u16..) {
                 let node = match (role.scale, nodes.get(usize::from(index))) {
@@ -146,7 +144,7 @@ impl Layout {
         all
     }
 
-    /// The processes of one role.
+    /// Returns the processes of one role.
     #[must_use]
     pub fn processes_of(&self, role: &str) -> Vec<Process> {
         let mut all = self.processes();
@@ -154,13 +152,12 @@ impl Layout {
         all
     }
 
-    /// The process of this name.
     #[must_use]
     pub fn process(&self, name: &str) -> Option<Process> {
         self.processes().into_iter().find(|process| process.name == name)
     }
 
-    /// The number of a port on this node.
+    /// Returns the number of `port` on this node, taking `base_port` into account.
     #[must_use]
     pub fn port(&self, port: Port) -> u16 {
         self.spec
@@ -168,13 +165,13 @@ impl Layout {
             .map_or(port.standard, |base| base.saturating_add(port.offset))
     }
 
-    /// The loopback URL of a port.
+    /// Returns the loopback URL of a port.
     #[must_use]
     pub fn url(&self, port: Port) -> String {
         format!("https://127.0.0.1:{}", self.port(port))
     }
 
-    /// `host:port` on this machine, then on each peer.
+    /// Returns `host:port` for this host, followed by each peer.
     #[must_use]
     pub fn endpoints(&self, port: Port) -> Vec<String> {
         let peers = self.spec.peers.iter().map(|peer| peer.address);
@@ -184,7 +181,7 @@ impl Layout {
             .collect()
     }
 
-    /// `host:port` of every Chainfire member, this machine's first.
+    /// Returns `host:port` of every Chainfire member, local members first.
     #[must_use]
     pub fn chainfire_endpoints(&self) -> Vec<String> {
         if self.spec.address.is_some() {
@@ -197,13 +194,13 @@ impl Layout {
             .collect()
     }
 
-    /// `host:port` of every placement driver, this machine's first.
+    /// Returns `host:port` of every placement driver, the local one first.
     #[must_use]
     pub fn placement_drivers(&self) -> Vec<String> {
         self.endpoints(roles::FLAREDB_PD)
     }
 
-    /// The URL under the cluster's public name, if it has one.
+    /// Returns the cluster's public URL, if the spec sets a public URL or name.
     #[must_use]
     pub fn public_url(&self) -> Option<String> {
         let public = &self.spec.public;
@@ -220,7 +217,7 @@ impl Layout {
         })
     }
 
-    /// The origin at which browsers reach this node's web console.
+    /// Returns the origin at which browsers reach this node's web console.
     pub(crate) fn console_url(&self) -> String {
         self.public_url().unwrap_or_else(|| {
             let host = self.spec.address.unwrap_or(Ipv4Addr::LOCALHOST.into());
@@ -228,13 +225,13 @@ impl Layout {
         })
     }
 
-    /// The issuer of user tokens.
+    /// Returns the issuer of user tokens.
     #[must_use]
     pub fn issuer(&self) -> String {
         self.public_url().unwrap_or_else(|| self.internal_issuer())
     }
 
-    /// The issuer without a public name.
+    /// Returns the issuer that applies when the cluster has no public URL.
     #[must_use]
     pub fn internal_issuer(&self) -> String {
         self.spec.issuer.clone().unwrap_or_else(|| {
@@ -243,20 +240,21 @@ impl Layout {
         })
     }
 
-    /// The certificate that local tools use. A joined node has none for operators and uses its first process's.
+    /// Returns the name of the certificate that local tools use. A joined node has no operator certificate,
+    /// so it uses the certificate of its first process.
     #[must_use]
     pub fn operator(&self) -> String {
         let first = self.processes().into_iter().next().filter(|_| self.spec.joined);
         first.map_or_else(|| "root".to_owned(), |process| process.name)
     }
 
-    /// The certificate that local tools use for FlareDB.
+    /// Returns the name of the certificate that local tools use for FlareDB.
     #[must_use]
     pub const fn database_operator(&self) -> &'static str {
         if self.spec.joined { "flaredb-pd" } else { "root" }
     }
 
-    /// The files of the certificate `name`.
+    /// Returns the paths of the certificate `name`, its key and the CA certificate.
     #[must_use]
     pub fn tls(&self, name: &str) -> TlsConfig {
         TlsConfig {
@@ -266,62 +264,61 @@ impl Layout {
         }
     }
 
-    /// A file in `pki/`.
+    /// Returns the path of a file in `pki/`.
     #[must_use]
     pub fn pki(&self, file: &str) -> PathBuf {
         self.data.join("pki").join(file)
     }
 
-    /// `conf/NAME.toml`.
+    /// Returns the path of `conf/NAME.toml`.
     #[must_use]
     pub fn conf(&self, name: &str) -> PathBuf {
         self.data.join(format!("conf/{name}.toml"))
     }
 
-    /// The log of a process.
+    /// Returns the path of a process's log.
     #[must_use]
     pub fn log(&self, name: &str) -> PathBuf {
         self.data.join(format!("log/{name}.log"))
     }
 
-    /// The pid file of a process.
     #[must_use]
     pub fn pid_file(&self, name: &str) -> PathBuf {
         self.data.join(format!("run/{name}.pid"))
     }
 
-    /// Where a process records the configuration that it was started with.
+    /// Returns the file in which a process records the configuration that it was started with.
     #[must_use]
     pub fn running_config(&self, name: &str) -> PathBuf {
         self.data.join(format!("run/{name}.toml"))
     }
 
-    /// The data directory of a process.
+    /// Returns the data directory of a process.
     #[must_use]
     pub fn state(&self, name: &str) -> PathBuf {
         self.data.join(name)
     }
 
-    /// The control socket of an agent or a guard.
+    /// Returns the path of the control socket of an agent or a guard.
     #[must_use]
     pub fn control_socket(&self, name: &str) -> PathBuf {
         self.state(name).join("control.sock")
     }
 
-    /// The image whose kernel agents test KVM with.
+    /// Returns the path of the image whose kernel agents boot to test KVM.
     #[must_use]
     pub fn probe_image(&self) -> PathBuf {
         self.data.join("probe.qcow2")
     }
 
-    /// The directory of shared volumes.
+    /// Returns the directory of shared volumes.
     #[must_use]
     pub fn shared(&self) -> PathBuf {
         self.data.join("shared")
     }
 }
 
-/// 4 GiB where the system does not report it.
+/// Returns the host's total memory, or 4 GiB if the system does not report it.
 fn machine_memory_mib() -> u64 {
     let text = fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let total = text.lines().find_map(|line| line.strip_prefix("MemTotal:"));

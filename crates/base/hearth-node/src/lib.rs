@@ -1,19 +1,21 @@
-//! What a node runs and how each process is configured, derived from one file: the node spec, `DATA/conf/node.toml`.
+//! Derives a node's processes and their configuration from one file: the node spec, `DATA/conf/node.toml`.
 //!
 //! ```text
 //! NodeSpec + role table -> processes -> derived settings -> [overrides] of the spec -> edits in conf/NAME.toml
 //! ```
 //!
-//! What it does not know: the servers' configuration types. It produces TOML tables, and `hearthd` checks them against
-//! those types. It starts no process and opens no connection.
+//! This crate does not know the servers' configuration types. It produces TOML tables, and `hearthd` checks
+//! them against those types. It starts no process and opens no connection.
 //!
 //! Entry points: [`NodeSpec`], [`roles::ROLES`], [`Layout::load`], [`Layout::processes`], [`Layout::config`],
 //! [`Layout::sync`], [`SpecFile`].
 //!
-//! Invariants: only [`Layout::sync`], [`Layout::save_spec`], [`Layout::save_address`],
-//! [`Layout::drop_edits`], [`stored`] and [`pki`] write files; an edit in
-//! `conf/` is never lost; the files that release 0.1.0 reads get no key and no role that it does not know, so a
-//! rollback starts.
+//! Invariants:
+//! - only [`Layout::sync`], [`Layout::save_spec`], [`Layout::save_address`], [`Layout::drop_edits`],
+//!   [`stored`] and [`pki`] write files;
+//! - an operator's edit in `conf/` is never lost;
+//! - the files that release 0.1.0 reads get no key or role that it does not know, so the node still starts
+//!   after a rollback.
 
 mod address;
 mod cluster_file;

@@ -1,14 +1,15 @@
-//! Differences between TOML tables. Tables are compared key by key; an array is one value.
+//! Computes and applies differences between TOML tables. Tables are compared key by key; an array counts as a
+//! single value.
 
 use toml::{Table, Value};
 
-/// The path of a key, from the top of the file.
+/// The path of a key, starting at the root table.
 pub(crate) type Key = Vec<String>;
 
-/// A key that was set, or removed.
+/// A key and its new value, or `None` if the key is removed.
 pub(crate) type Change = (Key, Option<Value>);
 
-/// The changes that turn `old` into `new`.
+/// Returns the changes that turn `old` into `new`.
 pub(crate) fn diff(old: &Table, new: &Table) -> Vec<Change> {
     let removed = old.keys().filter(|key| !new.contains_key(*key));
     let mut changes: Vec<Change> = removed.map(|key| (vec![key.clone()], None)).collect();
@@ -29,7 +30,7 @@ pub(crate) fn diff(old: &Table, new: &Table) -> Vec<Change> {
     changes
 }
 
-/// The changes that set every key of `table`.
+/// Returns the changes that set every key of `table`.
 pub(crate) fn leaves(table: &Table) -> Vec<Change> {
     diff(&Table::new(), table)
 }
@@ -40,6 +41,8 @@ pub(crate) fn apply(table: &mut Table, changes: &[Change]) {
     }
 }
 
+/// Sets `key` to `value`, creating parent tables as needed, or removes the key if `value` is `None`. Setting
+/// an empty table leaves an existing table unchanged.
 pub(crate) fn put(table: &mut Table, key: &[String], value: Option<&Value>) {
     match (key, value) {
         ([], _) => {}
@@ -64,12 +67,12 @@ pub(crate) fn get<'a>(table: &'a Table, key: &[String]) -> Option<&'a Value> {
         .try_fold(table.get(first)?, |value, part| value.get(part))
 }
 
-/// Whether one key is the other or lies below it.
+/// Returns whether the keys are equal or one is a prefix of the other.
 pub(crate) fn overlap(a: &[String], b: &[String]) -> bool {
     a.iter().zip(b).all(|(a, b)| a == b)
 }
 
-/// The TOML form of a JSON value, without its `null`s.
+/// Converts a JSON value to TOML, omitting `null`s.
 pub(crate) fn from_json(value: serde_json::Value) -> Option<Value> {
     use serde_json::Value as Json;
     Some(match value {

@@ -1,5 +1,5 @@
-//! A node's certificates: which names they carry, and issuing them on a node that has the CA key, as every
-//! control-plane node has once its Aegis has run.
+//! A node's certificates: the names that they carry, and issuing them locally. Issuing needs the CA key,
+//! which every control-plane node has once its Aegis has run.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -14,11 +14,12 @@ use rustls::pki_types::pem::PemObject;
 
 use crate::{Layout, NodeError, Process};
 
-/// A certificate with less time left is issued again: its process was off too long to renew it.
+/// A certificate with less validity left than this is reissued, because its process was stopped for too long
+/// to renew it.
 const RENEW_BELOW: Duration = Duration::from_secs(3 * 24 * 3600);
 
 const OPERATOR: &str = "operator/root";
-/// In `pki/` of a restored cluster's nodes.
+/// The file in `pki/` that holds the incarnation on the nodes of a restored cluster.
 const INCARNATION_FILE: &str = "incarnation";
 
 fn names(layout: &Layout, certificate: &str) -> Option<PeerNames> {
@@ -26,15 +27,15 @@ fn names(layout: &Layout, certificate: &str) -> Option<PeerNames> {
     Some(PeerNames::of(&leaf))
 }
 
-/// The name in a machine's certificates, by which the cluster refuses it after its removal. Kindling assigns it to
-/// nodes that join.
+/// Returns the machine name in this node's certificates. After a machine is removed, the cluster rejects it
+/// by this name. Kindling assigns the name to joining nodes.
 #[must_use]
 pub fn machine_name(layout: &Layout) -> String {
     let assigned = names(layout, &layout.operator()).and_then(|names| names.machine().map(str::to_owned));
     assigned
         .or_else(|| layout.recorded_machine_name())
         .unwrap_or_else(|| {
-            // It is a DNS label, too.
+            // The name is also used as a DNS label, so it must fit in 63 characters.
             format!("{:.57}-first", layout.spec.name.as_str())
         })
 }
@@ -43,22 +44,20 @@ fn recorded_incarnation(layout: &Layout) -> Option<Incarnation> {
     Incarnation::parse(fs::read_to_string(layout.pki(INCARNATION_FILE)).ok()?.trim())
 }
 
-/// The restore that the node's cluster came from. A node that joins learns it from its first certificates.
+/// Returns the incarnation, which identifies the restore that created the node's cluster. A joining node
+/// learns it from its first certificates.
 #[must_use]
 pub fn incarnation(layout: &Layout) -> Option<Incarnation> {
     recorded_incarnation(layout).or_else(|| Incarnation::of(&names(layout, &layout.operator())?))
 }
 
-/// Whether the node's cluster is a restore drill.
+/// Returns whether the node's cluster is a restore drill.
 #[must_use]
 pub fn is_drill(layout: &Layout) -> bool {
     incarnation(layout).is_some_and(|incarnation| incarnation.is_drill())
 }
 
-/// Records the incarnation for all certificates that this node issues.
-///
-/// # Errors
-/// When the file cannot be written.
+/// Records the incarnation to put in all certificates that this node issues.
 pub fn record_incarnation(layout: &Layout, incarnation: &Incarnation) -> Result<(), NodeError> {
     let _lock = layout.lock(true)?;
     Ok(write_private(
@@ -71,7 +70,8 @@ fn public_name<'a>(layout: &'a Layout, process: &Process) -> Option<&'a String> 
     layout.spec.public.name.as_ref().filter(|_| process.role.public)
 }
 
-/// Whether a process has a certificate that is not about to expire and carries the names that the spec requires.
+/// Returns whether a process has a certificate that is not about to expire and carries the names that the
+/// spec requires.
 #[must_use]
 pub fn is_current(layout: &Layout, process: &Process) -> bool {
     let has = |name| names(layout, &process.name).is_some_and(|names| names.dns.contains(name));
@@ -85,8 +85,8 @@ fn is_valid(layout: &Layout, certificate: &str) -> bool {
     })
 }
 
-/// Whether peers refuse a certificate now: it has expired, a wrong clock has dated it ahead, or it lacks the node's address
-/// or incarnation.
+/// Returns whether peers would reject a certificate now: it has expired, is not yet valid because of a wrong
+/// clock, or lacks the node's address or incarnation.
 #[must_use]
 pub fn is_lapsed(layout: &Layout, identity: &Identity) -> bool {
     let (not_before, not_after) = identity.validity();
@@ -98,17 +98,14 @@ pub fn is_lapsed(layout: &Layout, identity: &Identity) -> bool {
             .is_some_and(|address| !identity.names().ips.contains(&address))
 }
 
-/// Whether this node can issue its own certificates.
+/// Returns whether this node can issue its own certificates.
 #[must_use]
 pub fn has_ca_key(layout: &Layout) -> bool {
     layout.pki("ca.key").exists()
 }
 
-/// Issues the node's lapsed certificates again, if it has the CA key. They keep their machine name, so a machine that was
-/// removed stays refused.
-///
-/// # Errors
-/// As [`ensure_process`].
+/// Reissues the node's lapsed certificates, if it has the CA key. They keep their machine name, so that the
+/// cluster still rejects a removed machine.
 pub fn renew_lapsed(layout: &Layout) -> Result<(), NodeError> {
     let needs_renewal = |name: &str| {
         has_ca_key(layout)
@@ -130,10 +127,8 @@ pub fn renew_lapsed(layout: &Layout) -> Result<(), NodeError> {
     Ok(())
 }
 
-/// Issues the operator's certificate of a new first node under the machine name that its other certificates will get too.
-///
-/// # Errors
-/// As [`ensure_process`].
+/// Issues the operator certificate of a cluster's new first node with the given machine name. The node's
+/// other certificates then inherit that name.
 pub fn name_machine(layout: &Layout, machine: &str) -> Result<(), NodeError> {
     issue(layout, machine, "root", OPERATOR, None)
 }
@@ -141,7 +136,7 @@ pub fn name_machine(layout: &Layout, machine: &str) -> Result<(), NodeError> {
 /// Issues a process's certificate with the CA key in `pki/`, unless it [`is_current`].
 ///
 /// # Errors
-/// When the CA's files are unreadable or the new ones cannot be written.
+/// Fails if the CA's files are unreadable or the new files cannot be written.
 pub fn ensure_process(layout: &Layout, process: &Process) -> Result<(), NodeError> {
     let _lock = layout.lock(true)?;
     if is_current(layout, process) {
@@ -156,10 +151,7 @@ pub fn ensure_process(layout: &Layout, process: &Process) -> Result<(), NodeErro
     )
 }
 
-/// The same for the operator's certificate.
-///
-/// # Errors
-/// As [`ensure_process`].
+/// Issues the operator certificate, unless it is still valid.
 pub fn ensure_operator(layout: &Layout) -> Result<(), NodeError> {
     let _lock = layout.lock(true)?;
     if is_valid(layout, "root") {
@@ -198,7 +190,8 @@ fn issue(
         lifetime: LEAF_LIFETIME,
     };
     let issued = authority.issue(&request, SystemTime::now())?;
-    // A crash in between leaves a pair that does not load, which the next call replaces.
+    // A crash between the two writes leaves a mismatched key and certificate. They fail to load, so the next
+    // call replaces them.
     let files = layout.tls(certificate);
     write_private(&files.key, issued.key_pem.as_bytes())?;
     Ok(write_private(&files.cert, issued.cert_pem.as_bytes())?)

@@ -1,4 +1,5 @@
-//! What the supervisor starts: the spec's processes, and any that `conf/processes.toml` adds or changes.
+//! The list of processes that the supervisor starts: those of the spec, plus any that `conf/processes.toml`
+//! adds or changes.
 
 use std::path::{Path, PathBuf};
 
@@ -7,17 +8,20 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Layout, NodeError, Process, document};
 
-/// The supervisor reloads its plan when this file in the data directory appears, and then removes it.
+/// The supervisor reloads its plan when this file appears in the data directory, and then removes the file.
 pub const RELOAD_FILE: &str = "run/reload";
-/// A copy of the pid file of a supervisor that follows the node spec; that of release 0.1.0 does not write it.
+/// A supervisor that follows the node spec writes a copy of its pid file here. The supervisor of release
+/// 0.1.0 does not.
 pub const FOLLOWS_SPEC_FILE: &str = "run/supervisor.follows-spec";
 
-/// While this file is in the data directory, `hearth cluster restore` has not filled the databases yet, and only
-/// [`RESTORE_ROLES`] run.
+/// Marks that `hearth cluster restore` has not filled the databases yet. While this file is in the data
+/// directory, only [`RESTORE_ROLES`] run.
 pub const RESTORING_FILE: &str = "restoring";
-/// Replaces [`RESTORING_FILE`]. In Kindling's data directory, it says that the recorded machines are lost.
+/// Replaces [`RESTORING_FILE`] when the restore is complete. In Kindling's data directory, it marks the
+/// machines in the restored records as lost.
 pub const RESTORED_FILE: &str = "restored";
-/// While this file is there too, Chainfire still has the leases of the original's processes, and runs alone.
+/// Marks that the restored Chainfire still holds leases of the original cluster's processes. While this file
+/// and [`RESTORING_FILE`] exist, only Chainfire runs.
 pub const STALE_LEASES_FILE: &str = "run/stale-leases";
 /// The roles that a restore needs before all others.
 pub const RESTORE_ROLES: [&str; 3] = ["chainfire", "flaredb-pd", "flaredb-server"];
@@ -28,7 +32,6 @@ pub const RESTORE_ROLES: [&str; 3] = ["chainfire", "flaredb-pd", "flaredb-server
 pub struct Plan {
     /// The certificate for readiness probes.
     pub tls: TlsConfig,
-    /// The processes.
     pub process: Vec<Entry>,
 }
 
@@ -36,13 +39,12 @@ pub struct Plan {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Entry {
-    /// Name of its log and pid files.
+    /// The name of the process's log and pid files.
     pub name: String,
-    /// Its arguments.
     pub args: Vec<String>,
     /// Lower stages start, and become ready, first.
     pub stage: u32,
-    /// Its readiness probe: `http(s)://ADDRESS/PATH` (returns 200) or `unix:PATH` (accepts a connection).
+    /// The readiness probe: `http(s)://ADDRESS/PATH` (returns 200) or `unix:PATH` (accepts a connection).
     pub ready: String,
     /// The program, such as dnsmasq. Default: `hearthd`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -50,20 +52,17 @@ pub struct Entry {
 }
 
 impl Plan {
-    /// Reads `conf/processes.toml`, which lists no role that is newer than release 0.1.0.
+    /// Reads `conf/processes.toml`. The file omits roles that are newer than release 0.1.0.
     ///
     /// # Errors
-    /// When it is missing, malformed or from a newer build.
+    /// Fails if the file is missing, malformed or from a newer build.
     pub fn read(data: &Path) -> Result<Self, NodeError> {
         document::load(&data.join("conf/processes.toml"))?
             .ok_or_else(|| NodeError::NotInitialized(data.to_owned()))
     }
 
-    /// Brings a node's files up to date and returns its full plan. A directory without a node has only its
-    /// `conf/processes.toml`.
-    ///
-    /// # Errors
-    /// As [`Layout::load`] and [`Layout::sync`].
+    /// Brings a node's files up to date and returns its full plan. If the directory holds no node, returns
+    /// just the contents of `conf/processes.toml`.
     pub fn prepare(data: &Path) -> Result<Self, NodeError> {
         if !Layout::exists(data) {
             return Self::read(data);
@@ -72,7 +71,8 @@ impl Plan {
         layout.sync()?;
         let mut plan = Self::read(data)?;
         plan.add_missing(Self::derive(&layout).process);
-        // The readiness probes need a valid certificate before any process runs. Each process reports its own failure.
+        // The readiness probes need a valid certificate before any process runs. An error is ignored here,
+        // because each affected process reports it.
         let _ = crate::pki::renew_lapsed(&layout);
         if data.join(RESTORING_FILE).exists() {
             let roles: &[&str] = if data.join(STALE_LEASES_FILE).exists() {
@@ -89,7 +89,8 @@ impl Plan {
 
     pub(crate) fn derive(layout: &Layout) -> Self {
         let entries = layout.processes().into_iter().map(|process| {
-            // `--config`, not `--node`: the supervisor may have to roll back to a release without the latter.
+            // Pass `--config` instead of `--node`, because the supervisor may have to roll back to a release
+            // that lacks `--node`.
             let config = layout.conf(&process.name).display().to_string();
             Entry {
                 args: [process.role.name, "--config", &config, "--own-session"]
@@ -110,7 +111,8 @@ impl Plan {
         }
     }
 
-    /// This plan, last generated as `old`, with the changes from `old` to `new` wherever it was not edited.
+    /// Applies the changes between the generated plans `old` and `new` to this plan, which is `old` plus the
+    /// operator's edits. An edited entry is kept as it is, unless `new` no longer has that process.
     pub(crate) fn rebased(mut self, old: &Self, new: &Self) -> Self {
         if self.tls == old.tls {
             self.tls = new.tls.clone();
@@ -128,7 +130,6 @@ impl Plan {
         self
     }
 
-    /// The process of this name.
     #[must_use]
     pub fn entry(&self, name: &str) -> Option<&Entry> {
         self.process.iter().find(|entry| entry.name == name)
@@ -140,7 +141,7 @@ impl Plan {
     }
 }
 
-/// Whether the supervisor that was started last follows the node spec.
+/// Returns whether the most recently started supervisor follows the node spec.
 #[must_use]
 pub fn supervisor_follows_spec(data: &Path) -> bool {
     let read = |file| std::fs::read(data.join(file)).ok();

@@ -14,7 +14,8 @@ use serde_json::{Value, json};
 
 use crate::{Layout, NodeSpec, Process};
 
-/// What a spec selects. A set names a purpose, so an upgraded node also runs the roles that a new build adds to it.
+/// A group of roles that a spec can select. A set stands for a purpose, so an upgraded node also runs any
+/// roles that a new build adds to the set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum RoleSet {
@@ -30,18 +31,20 @@ pub enum RoleSet {
     Database,
     /// Aegis.
     Identity,
-    /// The third vote of a two-machine cluster: the replicated stores and what maintains them, without VMs or images.
+    /// The third voter of a two-machine cluster. It runs the replicated databases and the services that
+    /// maintain them, but has no VMs or images.
     Witness,
 }
 
 impl RoleSet {
-    /// Whether a joined node with it votes in Chainfire and FlareDB, and holds the cluster's keys.
+    /// Returns whether a joined node with this role set votes in Chainfire and FlareDB, and holds the
+    /// cluster's keys.
     #[must_use]
     pub const fn is_voter(self) -> bool {
         matches!(self, Self::ControlPlane | Self::Witness)
     }
 
-    /// The name in the spec.
+    /// Returns the name used in the spec.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -73,9 +76,9 @@ impl FromStr for RoleSet {
 /// A port of a role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Port {
-    /// The standard port.
+    /// The port number if the spec sets no `base_port`.
     pub standard: u16,
-    /// Its distance from the spec's `base_port`, where that is set.
+    /// The offset from the spec's `base_port`, if that is set.
     pub offset: u16,
 }
 
@@ -89,7 +92,7 @@ impl Port {
 pub const CHAINFIRE_CLIENT: Port = Port::new(2379, 0);
 /// Chainfire's Raft port.
 pub const CHAINFIRE_PEER: Port = Port::new(2380, 1);
-/// The one address of all REST APIs.
+/// The API proxy, which serves all REST APIs.
 pub const API: Port = Port::new(8440, 8);
 /// FlareDB's REST gateway.
 pub const FLAREDB_GATEWAY: Port = Port::new(8448, 9);
@@ -123,30 +126,31 @@ pub const NODE_MONITOR: Port = Port::new(8451, 20);
 /// How many processes of a role a machine runs, and their names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scale {
-    /// One, named like the role.
+    /// One process, named after the role.
     One,
-    /// `local_members` of them: `ROLE-1`..., or `ROLE-NODE` on a node with an address.
+    /// `local_members` processes named `ROLE-1` and so on, or one named `ROLE-NODE` on a node with an
+    /// address.
     Members,
-    /// `local_members` of them: `TABLE-1`...
+    /// `local_members` processes named `TABLE-1` and so on.
     Stores,
-    /// One for each local node: `ROLE-NODE`.
+    /// One process per local node, named `ROLE-NODE`.
     Nodes,
 }
 
-/// What a role's identity may do in Chainfire.
+/// The permissions of a role's identity in Chainfire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StoreAccess {
-    /// Nothing; it is not a Chainfire client.
+    /// No access; the role is not a Chainfire client.
     None,
-    /// Everything.
+    /// Access to all keys.
     Full,
-    /// The keys of its own node.
+    /// Access to the keys of the process's own node.
     Node,
-    /// The keys below these prefixes.
+    /// Access to the keys under the given prefixes.
     Prefixes {
-        /// It may read and write these.
+        /// Prefixes with read and write access.
         write: &'static [&'static str],
-        /// It may only read these.
+        /// Prefixes with read-only access.
         read: &'static [&'static str],
     },
 }
@@ -156,46 +160,48 @@ pub enum StoreAccess {
 pub struct Role {
     /// The subcommand of `hearthd`.
     pub name: &'static str,
-    /// Its help text.
+    /// The subcommand's help text.
     pub about: &'static str,
-    /// The role's own table in its configuration file.
+    /// The name of the role's own TOML table in its configuration file.
     pub table: &'static str,
-    /// The path in its certificate. [`NODE_IDENTITY`] stands for the node's own.
+    /// The identity path in the role's certificate. Roles that act for their node use [`NODE_IDENTITY`].
     pub identity: &'static str,
-    /// The role sets that select it.
+    /// The role sets that include this role.
     pub sets: &'static [RoleSet],
-    /// A further condition for being selected.
+    /// An additional condition that the spec must meet for the role to be selected.
     pub when: fn(&NodeSpec) -> bool,
     /// The roles that must run on the same node.
     pub needs: &'static [&'static str],
     /// Lower stages start, and become ready, first.
     pub stage: u32,
-    /// How many processes it has.
+    /// The number and names of the role's processes.
     pub scale: Scale,
-    /// Its ports. The first serves `/readyz` and `/metrics` over TLS; a role without any has a control socket.
+    /// The role's ports. The first serves `/readyz` and `/metrics` over TLS; a role without ports has a
+    /// control socket instead.
     pub ports: &'static [Port],
-    /// Whether its TLS ports are also opened on the node's address.
+    /// Whether the role's TLS ports also listen on the node's address.
     pub exposed: bool,
-    /// Whether its certificate carries the cluster's public name.
+    /// Whether the role's certificate carries the cluster's public name.
     pub public: bool,
-    /// Its permissions in Chainfire.
+    /// The role's permissions in Chainfire.
     pub store: StoreAccess,
-    /// The contents of its own table; `null` omits a key.
+    /// Derives the contents of the role's own table. Keys whose value is `null` are omitted.
     pub settings: fn(&Layout, &Process) -> Value,
-    /// Derived keys that release 0.1.0 does not know. They take effect but are not written to `conf/NAME.toml`, because
-    /// scripts append lines to that file: a key that it already has, or a new table at its end, would break them.
+    /// Derived keys that release 0.1.0 does not know. They take effect but are not written to
+    /// `conf/NAME.toml`, because scripts append lines to that file. A duplicate key, or a new table at the
+    /// end of the file, would break those scripts.
     pub newer_keys: &'static [&'static str],
 }
 
 /// The identity of roles that act for their node.
 pub const NODE_IDENTITY: &str = "node/NODE";
-/// The first rows of the table are the roles of release 0.1.0.
+/// Number of leading entries in [`ROLES`] that release 0.1.0 has.
 const FIRST_RELEASE_ROLES: usize = 11;
 const POLICY: &str = "/aegis/v1/public/";
-/// Memory that guests never get when several nodes share a machine, in MiB.
+/// Memory reserved for the host when several nodes share a machine, in MiB.
 const RESERVE_MIB: u64 = 1536;
 
-/// What most rows have in common.
+/// Default values for the entries of [`ROLES`].
 const SERVICE: Role = Role {
     name: "",
     about: "",
@@ -240,7 +246,7 @@ pub static ROLES: &[Role] = &[
         stage: 2,
         ports: &[AEGIS],
         store: StoreAccess::Prefixes {
-            // Its own keys, and the other services' audit outboxes.
+            // Aegis's own keys, and the other services' audit outboxes.
             write: &[
                 "/aegis/",
                 "/flaredb/v1/requests/audit/",
@@ -407,7 +413,7 @@ pub static ROLES: &[Role] = &[
             RoleSet::Database,
             RoleSet::Identity,
         ],
-        // A single-service install needs it only as the issuer's address.
+        // A single-service install needs the proxy only to serve the public issuer URL.
         when: |spec| {
             spec.roles.contains(&RoleSet::ControlPlane)
                 || spec.public.name.is_some()
@@ -432,7 +438,7 @@ pub static ROLES: &[Role] = &[
         sets: &[RoleSet::ControlPlane, RoleSet::Witness],
         ports: &[MONITOR],
         store: StoreAccess::Prefixes {
-            // Below a prefix that every release reserves: `/monitor/` may hold users' keys.
+            // This is under a prefix that every release reserves, whereas `/monitor/` may hold users' keys.
             write: &["/aegis/monitor/"],
             read: &[POLICY],
         },
@@ -453,20 +459,20 @@ pub static ROLES: &[Role] = &[
     },
 ];
 
-/// The role of this name.
+/// Looks up a role by name.
 #[must_use]
 pub fn find(name: &str) -> Option<&'static Role> {
     ROLES.iter().find(|role| role.name == name)
 }
 
 impl Role {
-    /// The path in the certificate of this role's process on `node`.
+    /// Returns the identity path in the certificate of this role's process on `node`.
     #[must_use]
     pub fn identity_on(&self, node: &str) -> String {
         self.identity.replace("NODE", node)
     }
 
-    /// The name of its process in a join request.
+    /// Returns the name of this role's process in a join request.
     #[must_use]
     pub fn join_name(&self) -> String {
         match self.scale {
@@ -475,7 +481,7 @@ impl Role {
         }
     }
 
-    /// Whether release 0.1.0 can run it.
+    /// Returns whether release 0.1.0 can run this role.
     #[must_use]
     pub fn is_in_first_release(&self) -> bool {
         ROLES
@@ -497,7 +503,7 @@ fn chainfire(layout: &Layout, process: &Process) -> Value {
         .iter()
         .zip(0..)
         .map(|(name, index)| member(name, address, index));
-    // The cluster's id is derived from the first node's list, which therefore names only its own members.
+    // The cluster id is derived from the first node's member list, so that list must not include peers.
     let peers = spec.peers.iter().filter(|_| spec.joined);
     let peers = peers.map(|peer| member(&format!("chainfire-{}", peer.name), peer.address, 0));
     json!({
@@ -517,7 +523,7 @@ fn aegis(layout: &Layout, process: &Process) -> Value {
         ("flashdns", FLASHDNS_API),
         ("flaredb-gateway", FLAREDB_GATEWAY),
     ];
-    // A cluster that a node can join runs them all, if not on this node.
+    // A joined node belongs to a cluster that runs all of these services, possibly on other nodes.
     let running = services
         .into_iter()
         .filter(|(role, _)| layout.spec.joined || layout.spec.runs(role));
@@ -553,7 +559,8 @@ fn flashdns(layout: &Layout, process: &Process) -> Value {
     let networks = [spec.networks.routed, spec.networks.user];
     let reverse = networks.into_iter().flat_map(zones).map(|zone| zone.to_string());
     let reverse6 = spec.networks.routed6.map(|network| network.to_string());
-    // Guests' queries come from their node's agent, on loopback. Without guests, a local proxy's clients would get recursion instead.
+    // Guests' queries arrive on loopback, from their node's agent. A node without guests must not forward
+    // loopback queries, or the clients of a local proxy would get recursion.
     let forwarded = Vec::from_iter((spec.runs("plasmavmc") || spec.runs("agent")).then_some("127.0.0.0/8"));
     json!({
         "listen_dns": process.listen(1).into_iter().chain(outside).collect::<Vec<_>>(),
@@ -593,7 +600,7 @@ fn kindling(layout: &Layout, process: &Process) -> Value {
 }
 
 fn flaredb_pd(layout: &Layout, process: &Process) -> Value {
-    // A cluster of machines starts with one store and reaches three replicas when the third machine joins.
+    // A multi-machine cluster starts with one store and reaches three replicas when the third machine joins.
     let grows = layout.spec.address.is_some();
     json!({
         "name": process.cluster_name,
@@ -656,13 +663,13 @@ fn relay(layout: &Layout, process: &Process) -> Value {
         "control_plane": layout.spec.peers.iter().map(|peer| peer.address).collect::<Vec<_>>(),
         "forward_ports": services.filter_map(|role| Some(layout.port(*role.ports.first()?))).collect::<Vec<_>>(),
         "kindling_port": layout.port(KINDLING),
-        // Where the supervisor expects them on every node.
+        // The supervisor expects releases in this directory on every node.
         "releases": layout.state("kindling").join("releases"),
     })
 }
 
 fn api(layout: &Layout, process: &Process) -> Value {
-    // Aegis is first, because the first backend gets the sign-in pages' static files.
+    // Aegis must be first, because the first backend serves the static files of the sign-in pages.
     let services = [
         "aegis",
         "plasmavmc",
@@ -695,7 +702,7 @@ fn guard(layout: &Layout, process: &Process) -> Value {
     json!({
         "node": process.node,
         "agent_data_dir": layout.state(&format!("agent-{}", process.node)),
-        // A single machine has no other to fail over to.
+        // A single-machine cluster has no failover, so it needs no watchdog.
         "watchdog": layout.spec.address.map(|_| "/dev/watchdog"),
     })
 }

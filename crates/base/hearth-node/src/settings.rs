@@ -1,7 +1,8 @@
 //! The configuration of one process: derived settings, then the spec's overrides, then edits in its file.
 //!
-//! `conf/NAME.toml` is a complete file that release 0.1.0 can read. `conf/.generated/NAME.toml` is what that file
-//! would be without edits, so the difference between the two is what the operator changed.
+//! `conf/NAME.toml` is a complete file that release 0.1.0 can read. Its baseline,
+//! `conf/.generated/NAME.toml`, is the same file without edits, so the difference between the two is what the
+//! operator changed.
 
 use std::path::PathBuf;
 
@@ -15,7 +16,8 @@ use crate::roles::{self, StoreAccess};
 use crate::spec::ALL;
 use crate::{Layout, NodeError, Process, document};
 
-/// The tables that roles share, in the order of a file. Any other key of an override belongs to the role's own table.
+/// The TOML tables that all roles share, in file order. Any other key in an override belongs to the role's
+/// own table.
 pub(crate) const SHARED_TABLES: [&str; 3] = ["service", "tls", "chainfire_client"];
 
 /// Where a setting comes from, in ascending precedence.
@@ -35,17 +37,16 @@ pub enum Source {
 pub struct Setting {
     /// The key as `hearth config set` takes it, such as `agent-node01.vcpus`.
     pub key: String,
-    /// `None` when an edit removed it.
+    /// `None` if an edit removed the setting.
     pub value: Option<Value>,
-    /// What decided the value.
     pub source: Source,
 }
 
 impl Layout {
-    /// The configuration that a process runs with.
+    /// Returns the effective configuration of a process.
     ///
     /// # Errors
-    /// When its file in `conf/` is unreadable, malformed or from a newer build.
+    /// Fails if the process's file in `conf/` is unreadable, malformed or from a newer build.
     pub fn config(&self, process: &Process) -> Result<Table, NodeError> {
         let _lock = self.lock(false)?;
         let mut config = self.config_from_spec(process);
@@ -53,7 +54,7 @@ impl Layout {
         Ok(config)
     }
 
-    /// The same without the edits in its file.
+    /// Like [`Layout::config`], but ignores edits in the process's file.
     #[must_use]
     pub fn config_from_spec(&self, process: &Process) -> Table {
         let mut config = self.derived(process);
@@ -61,10 +62,7 @@ impl Layout {
         config
     }
 
-    /// The settings of [`Layout::config`], each with its source.
-    ///
-    /// # Errors
-    /// As [`Layout::config`].
+    /// Returns the settings of [`Layout::config`], each with its source.
     pub fn settings(&self, process: &Process) -> Result<Vec<Setting>, NodeError> {
         let overrides = self.overrides(process);
         let edits = self.edits(process)?;
@@ -87,10 +85,8 @@ impl Layout {
         Ok(all.map(setting).collect())
     }
 
-    /// The keys that differ between two results of [`Layout::config_from_spec`] but are hidden by an edit.
-    ///
-    /// # Errors
-    /// As [`Layout::config`].
+    /// Returns the keys that differ between two results of [`Layout::config_from_spec`], but whose change has
+    /// no effect because an edit takes precedence.
     pub fn hidden_changes(
         &self,
         process: &Process,
@@ -105,7 +101,7 @@ impl Layout {
 
     fn derived(&self, process: &Process) -> Table {
         let role = process.role;
-        // Aegis renews its own certificate; without Aegis, `hearth up` renews them.
+        // Aegis renews its own certificate. On a node without Aegis, `hearth up` renews all certificates.
         let renews = role.name != "aegis" && (self.spec.joined || self.spec.runs("aegis"));
         let is_client = matches!(role.store, StoreAccess::Node | StoreAccess::Prefixes { .. });
         let config = json!({
@@ -127,6 +123,7 @@ impl Layout {
         }
     }
 
+    /// Returns the spec's overrides for a process, from the least to the most specific target.
     fn overrides(&self, process: &Process) -> Vec<Change> {
         let mut changes = vec![];
         for target in [ALL, process.role.name, &process.name] {
@@ -143,8 +140,8 @@ impl Layout {
         changes
     }
 
-    /// The contents of `conf/NAME.toml` without edits: the derived keys that release 0.1.0 knows, with their
-    /// effective values.
+    /// Returns the contents of `conf/NAME.toml` without edits: the derived keys that release 0.1.0 knows,
+    /// with their effective values.
     pub(crate) fn generated(&self, process: &Process) -> Table {
         let mut table = self.derived(process);
         let effective = self.config_from_spec(process);
@@ -165,7 +162,7 @@ impl Layout {
         self.data.join(format!("conf/.generated/{name}.toml"))
     }
 
-    /// What release 0.1.0 derived from this directory's `cluster.toml`.
+    /// Returns the layout that release 0.1.0 derives from this directory's `cluster.toml`.
     pub(crate) fn first_release(&self) -> Result<Option<Self>, NodeError> {
         let Some(created) = ClusterFile::read(&self.data)? else {
             return Ok(None);
@@ -177,7 +174,7 @@ impl Layout {
         }))
     }
 
-    /// What the operator changed in `conf/NAME.toml` since it was last generated.
+    /// Returns what the operator has changed in `conf/NAME.toml` since it was last generated.
     pub(crate) fn edits(&self, process: &Process) -> Result<Vec<Change>, NodeError> {
         let Some(current) = document::load::<Table>(&self.conf(&process.name))? else {
             return Ok(vec![]);
@@ -185,6 +182,7 @@ impl Layout {
         let baseline = match document::load(&self.baseline_path(&process.name))? {
             Some(baseline) => baseline,
             None => {
+                // Release 0.1.0 wrote no baseline, so reconstruct the file that it generated.
                 let old = self.first_release()?;
                 let old = old.and_then(|old| Some(old.generated(&old.process(&process.name)?)));
                 old.unwrap_or_else(|| self.generated(process))
@@ -194,7 +192,7 @@ impl Layout {
     }
 }
 
-/// A key in a process's file, as `hearth config set` takes it.
+/// Formats a key of a process's file in the form that `hearth config set` takes.
 fn dotted(process: &Process, key: &[String]) -> String {
     let is_own = key.first().is_some_and(|table| table == process.role.table);
     key.iter()
@@ -202,7 +200,8 @@ fn dotted(process: &Process, key: &[String]) -> String {
         .fold(process.name.clone(), |dotted, part| format!("{dotted}.{part}"))
 }
 
-/// The key in a process's file that the override `target.key` stands for, if it applies to that process.
+/// Maps the override `target.key` to a key in the process's file. Returns `None` if the override does not
+/// apply to the process.
 pub(crate) fn file_key(process: &Process, target: &str, key: &[String]) -> Option<Key> {
     let first = key.first()?.as_str();
     let has_no_client = matches!(process.role.store, StoreAccess::None | StoreAccess::Full);

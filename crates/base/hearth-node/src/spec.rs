@@ -1,4 +1,4 @@
-//! The node spec and its rules.
+//! The node spec and its validation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -13,14 +13,15 @@ use url::Url;
 use crate::NodeError;
 use crate::roles::{self, ROLES, Role, RoleSet, Scale};
 
-/// The most nodes that one machine simulates.
+/// Maximum number of nodes that one machine can simulate.
 pub const MAX_LOCAL_NODES: u32 = 16;
-/// The ports of further members would collide with those of other roles.
+/// Maximum number of Chainfire members on one machine. The ports of more members would collide with those of
+/// other roles.
 const MAX_LOCAL_MEMBERS: u32 = 3;
 /// The target of overrides that apply to every process.
 pub(crate) const ALL: &str = "all";
 
-/// Everything that is particular to one node: the contents of `conf/node.toml`.
+/// The configuration of one node: the contents of `conf/node.toml`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NodeSpec {
@@ -69,9 +70,9 @@ pub struct NodeSpec {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Peer {
-    /// Its node name.
+    /// Name of the peer node.
     pub name: Name,
-    /// Its address.
+    /// IP address of the peer node.
     pub address: IpAddr,
 }
 
@@ -181,7 +182,7 @@ fn require(holds: bool, key: &str, reason: impl Into<String>) -> Result<(), Node
 }
 
 impl NodeSpec {
-    /// A control-plane and compute node that listens on loopback only.
+    /// Returns the spec of a control-plane and compute node that listens on loopback only.
     #[must_use]
     pub fn new(name: Name) -> Self {
         Self {
@@ -201,7 +202,8 @@ impl NodeSpec {
         }
     }
 
-    /// The roles that the node runs, in table order: those of its role sets and everything that they need.
+    /// Returns the roles that the node runs, in table order: those in its role sets, and their transitive
+    /// dependencies.
     #[must_use]
     pub fn active_roles(&self) -> Vec<&'static Role> {
         let selected =
@@ -216,13 +218,14 @@ impl NodeSpec {
         ROLES.iter().filter(|role| names.contains(role.name)).collect()
     }
 
-    /// Whether the node runs the role of this name.
+    /// Returns whether the node runs the named role.
     #[must_use]
     pub fn runs(&self, role: &str) -> bool {
         self.active_roles().iter().any(|active| active.name == role)
     }
 
-    /// The nodes on this machine: `name`, then names that count up from it (`node01`, `node02`; `lab`, `lab2`).
+    /// Returns the names of the nodes on this machine: `name`, followed by names that count up from it
+    /// (`node01`, `node02`; `lab`, `lab2`).
     #[must_use]
     pub fn node_names(&self) -> Vec<String> {
         let name = self.name.as_str();
@@ -236,7 +239,7 @@ impl NodeSpec {
         std::iter::once(name.to_owned()).chain(further).collect()
     }
 
-    /// The names of a role's processes on this node.
+    /// Returns the names of a role's processes on this node.
     pub(crate) fn process_names(&self, role: &Role) -> Vec<String> {
         let numbered = |stem: &str| {
             (1..=self.local_members.min(MAX_LOCAL_MEMBERS))
@@ -259,7 +262,7 @@ impl NodeSpec {
     /// Checks everything except the contents of overrides, which only `hearthd` can check.
     ///
     /// # Errors
-    /// [`NodeError::Invalid`] for the first setting at fault.
+    /// Returns [`NodeError::Invalid`] for the first invalid setting.
     pub fn validate(&self) -> Result<(), NodeError> {
         self.validate_topology()?;
         self.validate_roles()?;
@@ -426,7 +429,8 @@ impl Networks {
                 self.routed
             ),
         )?;
-        // Nodes of 0.1.0 inside the default range exist, and must keep starting.
+        // The default range is exempt, because some 0.1.0 nodes have an address inside it and must still
+        // start.
         require(
             self.routed == Self::default().routed
                 || address.is_none_or(|address| !IpNet::V4(self.routed).contains(&address)),

@@ -1,4 +1,4 @@
-//! `conf/node.toml` as text, so that a change keeps the operator's comments.
+//! Edits `conf/node.toml` as text, so that changes preserve the operator's comments.
 
 use std::path::{Path, PathBuf};
 
@@ -38,16 +38,16 @@ pub struct SpecFile {
 }
 
 impl SpecFile {
-    /// Where the spec of a data directory is.
+    /// Returns the path of the spec in a data directory.
     #[must_use]
     pub fn path(data: &Path) -> PathBuf {
         data.join("conf/node.toml")
     }
 
-    /// Reads a spec; `None` if the file does not exist.
+    /// Reads a spec file. Returns `None` if it does not exist.
     ///
     /// # Errors
-    /// When it is unreadable or has a newer format version.
+    /// Fails if the file is unreadable or has a newer format version.
     pub fn read(path: &Path) -> Result<Option<Self>, NodeError> {
         let Some(text) = document::read(path)? else {
             return Ok(None);
@@ -59,10 +59,8 @@ impl SpecFile {
         }))
     }
 
-    /// The text for `spec` in a data directory: the existing file with as few changes as possible, or a new one.
-    ///
-    /// # Errors
-    /// When the existing file is unreadable.
+    /// Renders `spec` as text, by changing the existing file in `data` as little as possible, or from scratch
+    /// if there is none. Writes nothing.
     pub fn of(data: &Path, spec: &NodeSpec) -> Result<Self, NodeError> {
         let path = Self::path(data);
         let table = |spec: &NodeSpec| Table::try_from(spec).map_err(|error| NodeError::parse(&path, error));
@@ -86,16 +84,12 @@ impl SpecFile {
         Ok(file)
     }
 
-    /// The text.
     #[must_use]
     pub fn text(&self) -> &str {
         &self.text
     }
 
-    /// The validated spec.
-    ///
-    /// # Errors
-    /// When the text is not a valid spec.
+    /// Parses and validates the spec.
     pub fn spec(&self) -> Result<NodeSpec, NodeError> {
         let spec = self.parse()?;
         spec.validate()
@@ -103,19 +97,19 @@ impl SpecFile {
         Ok(spec)
     }
 
-    /// The spec, checked for its types only.
+    /// Parses the spec without validating its values.
     ///
     /// # Errors
-    /// When the text has an unknown key or a value of the wrong type.
+    /// Fails if the text has an unknown key or a value of the wrong type.
     pub fn parse(&self) -> Result<NodeSpec, NodeError> {
         parse_toml(&self.text).map_err(|error| NodeError::parse(&self.path, error))
     }
 
-    /// Sets a dotted key. One that does not begin with a key of the spec is an override: `agent.vcpus` stands for
-    /// `overrides.agent.vcpus`.
+    /// Sets a dotted key. A key that does not begin with a top-level key of the spec is an override:
+    /// `agent.vcpus` stands for `overrides.agent.vcpus`.
     ///
     /// # Errors
-    /// When the key is malformed or the value has the wrong type; the text is unchanged then.
+    /// Fails, leaving the text unchanged, if the key is malformed or the value has the wrong type.
     pub fn set(&mut self, key: &str, value: &Value) -> Result<(), NodeError> {
         let path = full_key(key)?;
         self.change_key(key, |table| merge::put(table, &path, Some(value)))
@@ -124,13 +118,14 @@ impl SpecFile {
     /// Removes a dotted key, and returns whether it was set.
     ///
     /// # Errors
-    /// When the key is malformed or required.
+    /// Fails if the key is malformed or required.
     pub fn unset(&mut self, key: &str) -> Result<bool, NodeError> {
         let mut path = full_key(key)?;
         let mut was_set = false;
         self.change_key(key, |table| {
             was_set = merge::get(table, &path).is_some();
             merge::put(table, &path, None);
+            // Also remove parent tables that have become empty.
             while path.pop().is_some()
                 && merge::get(table, &path)
                     .and_then(Value::as_table)
@@ -142,6 +137,7 @@ impl SpecFile {
         Ok(was_set)
     }
 
+    /// Applies `change` only if the result still parses as a spec. Errors are attributed to `key`.
     fn change_key(&mut self, key: &str, change: impl FnOnce(&mut Table)) -> Result<(), NodeError> {
         let mut changed = self.clone();
         changed.change(change)?;
@@ -165,7 +161,7 @@ impl SpecFile {
     }
 }
 
-/// The path of a dotted key in the spec.
+/// Resolves a dotted key to its path in the spec, adding the `overrides` prefix where it is implied.
 pub(crate) fn full_key(key: &str) -> Result<Key, NodeError> {
     let parts = toml_edit::Key::parse(key)
         .map_err(|_| NodeError::invalid(key, "use a dotted key, such as `agent.vcpus`"))?;

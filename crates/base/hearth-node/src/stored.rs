@@ -1,7 +1,9 @@
-//! Which of a node's data exists, and which once existed and is gone, as when a file system is not mounted yet.
+//! Detects data that a node once had and that is now missing, for example because a file system is not
+//! mounted yet.
 //!
-//! An empty directory cannot tell a first start from a lost disk. So `conf/.stores/` has an empty file for each process that
-//! has created its store, and such a store is never created again until an administrator accepts the loss.
+//! An empty directory could mean either a first start or a lost disk. To tell them apart, `conf/.stores/`
+//! holds an empty marker file (a record) for each process that has created its store. A recorded store is
+//! never created again until an administrator accepts the loss.
 
 use std::fs::{self, File};
 use std::io;
@@ -12,9 +14,10 @@ use hearth_disk::durable;
 use crate::{Layout, NodeError, Process};
 
 const RECORDS: &str = "conf/.stores";
-/// Among the records: they cover what earlier releases have created.
+/// A file in the records directory. Once it exists, the records also cover the stores that earlier releases
+/// created.
 const COMPLETE: &str = ".complete";
-/// In a node of an earlier release, each of these shows that its processes have run.
+/// On a node from an earlier release, any of these paths shows that its processes have run.
 const TRACES: [&str; 5] = [
     "admin-credentials",
     "aegis",
@@ -23,7 +26,7 @@ const TRACES: [&str; 5] = [
     "run/chainfire-1.toml",
 ];
 
-/// What a process stores in its data directory that it cannot rebuild by itself.
+/// The kinds of data that a process keeps in its data directory and cannot rebuild by itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StoreKind {
     /// A Chainfire member's log and state.
@@ -34,7 +37,8 @@ pub enum StoreKind {
     Images,
 }
 
-/// Whether a directory has an entry whose name `counts`. One that cannot be read is its user's to report.
+/// Returns whether a directory has an entry whose name matches `predicate`. An unreadable directory counts as
+/// having one; the process that uses it reports the error.
 fn has_entry(dir: &Path, counts: impl Fn(&str) -> bool) -> bool {
     match fs::read_dir(dir) {
         Ok(entries) => entries
@@ -44,14 +48,15 @@ fn has_entry(dir: &Path, counts: impl Fn(&str) -> bool) -> bool {
     }
 }
 
-/// Whether a directory is absent, or as empty as a mount point or a new file system.
+/// Returns whether a directory is missing or empty. `lost+found`, which a new file system has, is ignored.
 #[must_use]
 pub fn is_empty(dir: &Path) -> bool {
     !has_entry(dir, |name| name != "lost+found")
 }
 
 impl StoreKind {
-    /// The store of a role, if it has one. An agent reports its missing disks one by one instead.
+    /// Returns the kind of store that a role has, if any. Agents have none, because they report missing disks
+    /// individually.
     #[must_use]
     pub fn of(role: &str) -> Option<Self> {
         match role {
@@ -62,7 +67,7 @@ impl StoreKind {
         }
     }
 
-    /// The first part of a complete store that `dir` lacks.
+    /// Returns the first part of a complete store that is missing or empty in `dir`.
     fn absent_part(self, dir: &Path) -> Option<PathBuf> {
         let parts: &[&str] = if self == Self::Images {
             &["images"]
@@ -75,10 +80,11 @@ impl StoreKind {
         directories.find(|path| is_empty(path)).or(identity)
     }
 
-    /// The part that is gone from a store whose other files show that it was complete.
+    /// Returns the missing part of a store whose remaining files prove that it was once complete.
     #[must_use]
     pub fn missing_part(self, dir: &Path) -> Option<PathBuf> {
-        // A first start creates the log's files last. Chainfire writes `raft/DISK` before its state.
+        // Each of these files proves that the first start finished: the log files are created last, and
+        // Chainfire writes `raft/DISK` before its state.
         let has_log = has_entry(&dir.join("raft"), |name| name.ends_with(".raftlog"));
         let was_complete = match self {
             Self::Chainfire => has_log || !is_empty(&dir.join("state")) || dir.join("reserve").exists(),
@@ -89,16 +95,17 @@ impl StoreKind {
     }
 }
 
-/// A store or a key that once existed.
+/// A store or key that once existed and is now missing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Missing {
-    /// The process whose store it is; empty for a key.
+    /// The process that owns the store. Empty for a key.
     pub process: String,
-    /// What is gone.
+    /// A description of what is missing.
     pub cause: String,
-    /// How to get it back, and what to do if it is lost.
+    /// How to recover the data, and what to do if it is lost.
     pub fix: String,
-    /// The process may start all the same: it creates nothing unless its cluster has added it as a new member.
+    /// Whether the process may start anyway. It then creates nothing unless its cluster has added it as a new
+    /// member.
     pub may_join: bool,
 }
 
@@ -124,7 +131,7 @@ impl Missing {
         }
     }
 
-    /// What the directory of a process outside a node shows to be gone.
+    /// Checks for a partly missing store in the data directory of a standalone process, which has no records.
     #[must_use]
     pub fn in_directory(role: &str, process: &str, dir: &Path) -> Option<Self> {
         let kind = StoreKind::of(role)?;
@@ -148,15 +155,17 @@ impl Layout {
         )
     }
 
-    /// The kind and directory of a process's store.
+    /// Returns the kind and directory of a process's store.
     fn store(&self, process: &Process) -> Option<(StoreKind, PathBuf)> {
         let kind = StoreKind::of(process.role.name)?;
         let dir = self.text_setting(process, "service", "data_dir");
         Some((kind, dir.map_or_else(|| self.state(&process.name), PathBuf::from)))
     }
 
+    /// Returns whether the process is known to have created its store at some point.
     fn has_created(&self, process: &Process, dir: &Path) -> bool {
-        // Earlier releases kept no records. A store that still has its identity file speaks for itself.
+        // Earlier releases kept no records, so look for signs that the node has run. A store that still has
+        // its identity file is left out, because its own files show whether it was complete.
         let by_earlier_release = || {
             !self.record(COMPLETE).exists()
                 && self.conf(&process.name).exists()
@@ -166,7 +175,7 @@ impl Layout {
         self.record(&process.name).exists() || by_earlier_release()
     }
 
-    /// What is gone of a process's store.
+    /// Returns what is missing from a process's store, if anything.
     #[must_use]
     pub fn missing_store(&self, process: &Process) -> Option<Missing> {
         let (kind, dir) = self.store(process)?;
@@ -180,7 +189,7 @@ impl Layout {
         })
     }
 
-    /// What is gone of all stores.
+    /// Returns what is missing from the stores of all processes.
     #[must_use]
     pub fn missing_stores(&self) -> Vec<Missing> {
         self.processes()
@@ -189,7 +198,8 @@ impl Layout {
             .collect()
     }
 
-    /// What is gone of the CA certificate and the seal keys. New ones would not open the cluster's data.
+    /// Reports a missing CA certificate or seal key. They must not be regenerated, because new ones could not
+    /// open the cluster's data.
     #[must_use]
     pub fn missing_keys(&self) -> Option<Missing> {
         let files = [
@@ -210,16 +220,13 @@ impl Layout {
         })
     }
 
-    /// Whether a process has no store, or is recorded to have created it.
+    /// Returns whether a process has no store, or has a record of having created it.
     #[must_use]
     pub fn is_store_recorded(&self, process: &Process) -> bool {
         StoreKind::of(process.role.name).is_none() || self.record(&process.name).exists()
     }
 
-    /// Records the stores that exist now, or that an earlier release has created.
-    ///
-    /// # Errors
-    /// When a record cannot be written.
+    /// Writes a record for each store that exists now or was created by an earlier release.
     pub fn record_stores(&self) -> Result<(), NodeError> {
         let is_new = |process: &Process| {
             !self.is_store_recorded(process)
@@ -233,6 +240,8 @@ impl Layout {
             .filter(is_new)
             .map(|process| process.name);
         let records = self.data.join(RECORDS);
+        // The completion marker is written last, so that a crash cannot leave it in place while records are
+        // missing.
         for path in names
             .chain([COMPLETE.to_owned()])
             .map(|name| self.record(&name))
@@ -245,10 +254,8 @@ impl Layout {
         Ok(())
     }
 
-    /// Lets a process whose store is missing start with an empty one. What is left of a log or a state moves to a subdirectory.
-    ///
-    /// # Errors
-    /// When a file cannot be moved or removed.
+    /// Lets a process whose store is missing start with an empty store. Any remaining log or state files are
+    /// moved to a subdirectory.
     pub fn accept_loss(&self, process: &Process) -> Result<(), NodeError> {
         let Some((kind, dir)) = self
             .store(process)
@@ -257,7 +264,7 @@ impl Layout {
             return Ok(());
         };
         self.record_stores()?;
-        // The record keeps the process waiting until everything has moved.
+        // The record keeps the process from starting until all files have been moved, even after a crash.
         let record = self.record(&process.name);
         create_record(&record).map_err(NodeError::io("create", &record))?;
         if kind != StoreKind::Images && !is_empty(&dir) {
@@ -272,7 +279,8 @@ fn create_record(path: &Path) -> io::Result<()> {
     durable::sync_parent(path)
 }
 
-/// Stays within `dir` and leaves empty directories, because they may be mount points.
+/// Moves the contents of `dir` into a new subdirectory. Nothing leaves `dir`, and empty directories stay in
+/// place, because they may be mount points.
 fn set_remains_aside(dir: &Path) -> io::Result<()> {
     const PREFIX: &str = "before-loss-";
     let kept = dir.join(format!("{PREFIX}{}", hearth_service::clock::now_ms()));

@@ -21,17 +21,18 @@ const HEADER: &str = "# Generated from node.toml. Edits here are kept and take p
 const PLAN: &str = "processes";
 
 impl Layout {
-    /// Brings `conf/` up to date with the spec, keeping all edits, and marks the node as created. Writes the spec if
-    /// there is none. Call it once the node has its certificates.
+    /// Brings `conf/` up to date with the spec, keeping all edits, and marks the node as created. Writes the
+    /// spec if there is none. Call this once the node has its certificates.
     ///
     /// # Errors
-    /// When a file cannot be written. When one is from a newer build, nothing is written.
+    /// Fails if a file cannot be written. If any file is from a newer build, fails before writing anything.
     pub fn sync(&self) -> Result<(), NodeError> {
         self.check_config_versions()?;
         let generated = self.data.join("conf/.generated");
         durable::create_dir_all(&generated, durable::DEFAULT_DIR)
             .map_err(NodeError::io("create", &generated))?;
-        // Before the configuration files: those that exist tell which processes an earlier release has run.
+        // Record the stores before writing configuration files, because the existing files show which
+        // processes an earlier release has run.
         self.record_stores()?;
         let _lock = self.lock(true)?;
         if !SpecFile::path(&self.data).exists() {
@@ -40,7 +41,8 @@ impl Layout {
         for process in self.processes() {
             match self.edits(&process) {
                 Ok(edits) => self.write_config(&process, &edits)?,
-                // Its process reports this when it starts; the others must still run.
+                // The affected process reports its malformed file when it starts. The other processes must
+                // still run.
                 Err(NodeError::Parse { .. }) => {}
                 Err(error) => return Err(error),
             }
@@ -58,10 +60,12 @@ impl Layout {
         write_table(&path, &header, &table(&path, &ClusterFile::of(self))?, &[])
     }
 
-    /// Writes `self.spec` to `conf/node.toml`, keeping the comments there. [`Layout::sync`] should follow.
+    /// Writes `self.spec` to `conf/node.toml`, preserving the file's comments. Call [`Layout::sync`]
+    /// afterwards.
     ///
     /// # Errors
-    /// When the spec is invalid, changes an immutable setting, or differs from a file that is a symbolic link.
+    /// Fails if the spec is invalid, changes an immutable setting, or would modify a file that is a symbolic
+    /// link.
     pub fn save_spec(&self) -> Result<(), NodeError> {
         self.spec.validate()?;
         self.check_unchanged()?;
@@ -71,18 +75,12 @@ impl Layout {
         self.write_spec(&SpecFile::of(&self.data, &self.spec)?)
     }
 
-    /// Whether an edit in a `conf/NAME.toml` hides the override `key`.
-    ///
-    /// # Errors
-    /// When such a file cannot be read.
+    /// Returns whether an edit in any `conf/NAME.toml` takes precedence over the override `key`.
     pub fn has_edits(&self, key: &str) -> Result<bool, NodeError> {
         Ok(!self.without_edits(key)?.is_empty())
     }
 
-    /// Reverts those edits, and returns whether there were any.
-    ///
-    /// # Errors
-    /// When such a file cannot be read or written.
+    /// Reverts the edits that take precedence over the override `key`, and returns whether there were any.
     pub fn drop_edits(&self, key: &str) -> Result<bool, NodeError> {
         let _lock = self.lock(true)?;
         let edited = self.without_edits(key)?;
@@ -92,7 +90,7 @@ impl Layout {
         Ok(!edited.is_empty())
     }
 
-    /// The processes that have an edit of the override `key`, each with its other edits.
+    /// Returns each process whose file has an edit of the override `key`, together with its other edits.
     fn without_edits(&self, key: &str) -> Result<Vec<(Process, Vec<Change>)>, NodeError> {
         let path = full_key(key)?;
         let (target, rest) = match path.as_slice() {
@@ -115,10 +113,8 @@ impl Layout {
         Ok(edited)
     }
 
-    /// Refuses when a newer build wrote one of the configuration files. Call it before changing anything.
-    ///
-    /// # Errors
-    /// [`NodeError::Version`].
+    /// Fails with [`NodeError::Version`] if a newer build wrote any of the configuration files. Call this
+    /// before changing anything.
     pub fn check_config_versions(&self) -> Result<(), NodeError> {
         let names = self.processes().into_iter().map(|process| process.name);
         for name in names.chain([PLAN.to_owned()]) {
@@ -129,7 +125,8 @@ impl Layout {
         Ok(())
     }
 
-    /// Locks `conf/`: systemd starts all processes at once, and each file must be read together with its baseline.
+    /// Locks `conf/`, or returns `None` if it does not exist. systemd starts all processes at once, and the
+    /// lock ensures that each one reads a file and its baseline from the same sync.
     pub(crate) fn lock(&self, exclusive: bool) -> Result<Option<File>, NodeError> {
         let path = self.data.join("conf");
         let directory = match File::open(&path) {
@@ -182,13 +179,15 @@ impl Layout {
 
     fn write_with_baseline(&self, name: &str, edited: &Table, generated: &Table) -> Result<(), NodeError> {
         let path = self.conf(name);
-        // A link belongs to another tool. Its baseline stays too, so that its edits stay the same.
         let baseline = self.baseline_path(name);
+        // A symbolic link is managed by another tool. Leave its baseline unchanged too, so that the detected
+        // edits stay the same.
         if path.is_symlink() && path.exists() {
             return Ok(());
         }
-        // The file first: after a crash in between, its new values count as edits until the next sync finds them
-        // equal to the generated ones. In the other order its old values would count as edits for good.
+        // Write the file before its baseline. After a crash in between, the file's new values count as edits
+        // only until the next sync finds that they equal the generated values. In the opposite order, its old
+        // values would count as edits permanently.
         write_table(&path, HEADER, edited, &SHARED_TABLES)?;
         write_table(
             &baseline,
@@ -203,7 +202,8 @@ fn table(path: &Path, value: &impl Serialize) -> Result<Table, NodeError> {
     Table::try_from(value).map_err(|error| NodeError::parse(path, error))
 }
 
-/// Gives a file these contents, changing as little of its text as possible.
+/// Writes `contents` to a TOML file, changing as little of the existing text as possible. `header` is used
+/// only for a new file.
 fn write_table(path: &Path, header: &str, contents: &Table, order: &[&str]) -> Result<(), NodeError> {
     let (header, text, old) = match document::read(path)?.zip(document::load::<Table>(path)?) {
         Some((_, old)) if old == *contents => return Ok(()),

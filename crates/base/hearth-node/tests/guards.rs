@@ -1,4 +1,4 @@
-//! A store or key that a node once had is reported as missing, and never created anew.
+//! Tests that a lost store or key is reported as missing and never silently recreated.
 
 use std::fs;
 use std::path::Path;
@@ -52,7 +52,7 @@ fn each_part_of_a_recorded_store_is_missed_until_its_loss_is_accepted() {
             create();
         }
 
-        // The mount point of a file system that is not mounted, or a new one.
+        // Simulate an unmounted or newly formatted file system.
         fs::remove_dir_all(&dir).unwrap();
         fs::create_dir_all(dir.join("lost+found")).unwrap();
         assert_eq!(layout.missing_stores().len(), 1);
@@ -141,7 +141,7 @@ fn an_unreadable_directory_is_not_empty() {
     assert!(!hearth_node::stored::is_empty(&path));
 }
 
-/// Under a new name, a removed machine would be let in again.
+/// With a new machine name, a removed machine would be accepted again.
 #[test]
 fn a_renewed_certificate_keeps_its_machine_name() {
     let data = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! The spec's rules, the role table, and the life of `conf/` across upgrades and edits.
+//! Tests of spec validation, the role table, and how `conf/` behaves across upgrades and edits.
 
 #![expect(clippy::unwrap_used, reason = "tests")]
 
@@ -21,6 +21,7 @@ const JOINED: &str = include_str!("fixtures/joined.txt");
 /// The memory of the machine that wrote the fixtures.
 const FIXTURE_MEMORY_MIB: u64 = 24102;
 
+/// Creates a data directory from a fixture, which holds the files of `conf/`, each introduced by `==> NAME`.
 fn unpack(fixture: &str) -> TempDir {
     let data = tempfile::tempdir().unwrap();
     fs::create_dir(data.path().join("conf")).unwrap();
@@ -76,7 +77,7 @@ fn set(data: &TempDir, key: &str, value: &str) -> Layout {
     load(data)
 }
 
-/// The value and source of a setting.
+/// Returns the value and source of a setting.
 fn setting(layout: &Layout, key: &str) -> (String, Source) {
     let process = layout.process(key.split('.').next().unwrap()).unwrap();
     let found = layout
@@ -113,7 +114,7 @@ fn keys(text: &str) -> BTreeSet<String> {
     tables.flat_map(inner).collect()
 }
 
-/// Fails when a derived value changes, or a new derived key is missing from `newer_keys`.
+/// Fails if a derived value changes, or a new derived key is missing from `newer_keys`.
 #[test]
 fn unedited_files_of_the_first_release_have_no_edits_and_stay_readable_for_it() {
     for fixture in [SINGLE, FIRST, JOINED] {

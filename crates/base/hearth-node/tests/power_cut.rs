@@ -1,4 +1,4 @@
-//! A node's spec, certificates and records of stores survive a power cut.
+//! Tests that a node's spec, certificates and store records survive a power cut.
 
 use std::fs;
 use std::time::SystemTime;

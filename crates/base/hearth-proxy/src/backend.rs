@@ -1,6 +1,7 @@
 //! HTTP/1.1 connections to one service, with mutual TLS.
 //!
-//! HTTP/2 would make all clients share one flow-control window, so that a slow one could stall the others.
+//! HTTP/2 is not used, because all clients would share one flow-control window and a slow client could stall
+//! the others.
 
 use std::net::SocketAddr;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -19,20 +20,21 @@ use tokio_rustls::TlsConnector;
 use crate::config::BackendConfig;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time limit of the proxy's own requests.
+/// Time limit for [`Backend::fetch`].
 const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_FETCH_BYTES: usize = 16 << 20;
-/// Services close a connection after 30 idle seconds. Staying well below that avoids sending into a closing one.
+/// Services close a connection after 30 idle seconds. Staying well below that avoids sending a request on a
+/// connection that is closing.
 const MAX_IDLE: Duration = Duration::from_secs(15);
 const MAX_POOLED: usize = 64;
 
-/// Why a service did not respond.
+/// A failure to get a response from a service.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BackendError {
     /// The request was not sent.
     #[error("cannot connect")]
     Connect(#[from] std::io::Error),
-    /// The request was not sent.
+    /// The peer's certificate has the wrong identity. The request was not sent.
     #[error("the port is served by `{0}`")]
     Identity(String),
     /// The request may have been carried out.
@@ -48,7 +50,8 @@ pub(crate) struct Backend {
     address: SocketAddr,
     identity: Identity,
     tasks: Tasks,
-    /// Connections with the time of their last response. One whose body is still streaming is not ready.
+    /// Pooled connections, each with the time of its last response. A connection is not ready while its
+    /// response body is still streaming.
     pool: Mutex<Vec<(SendRequest<Body>, Instant)>>,
 }
 
@@ -63,7 +66,8 @@ impl Backend {
         }
     }
 
-    /// Sends a request and returns once the response's headers have arrived.
+    /// Sends a request and returns once the response's headers have arrived. Retries only if a pooled
+    /// connection failed before the request was sent.
     pub(crate) async fn send(&self, mut request: Request<Body>) -> Result<Response<Incoming>, BackendError> {
         loop {
             let (mut connection, is_reused) = match self.take_idle() {
@@ -93,14 +97,14 @@ impl Backend {
         response.map_err(|error| BackendError::Broken(error.into()))
     }
 
-    /// A GET request of the proxy's own.
+    /// Sends a GET request on the proxy's own behalf.
     pub(crate) async fn fetch(&self, path: &'static str) -> Result<(StatusCode, Bytes), BackendError> {
         let mut request = Request::new(Body::empty());
         *request.uri_mut() = http::Uri::from_static(path);
         self.call(request, FETCH_TIMEOUT).await
     }
 
-    /// Any request of the proxy's own.
+    /// Sends a request on the proxy's own behalf, and reads the whole response.
     pub(crate) async fn call(
         &self,
         mut request: Request<Body>,
@@ -120,7 +124,7 @@ impl Backend {
         fetched.unwrap_or(Err(BackendError::Timeout))
     }
 
-    /// Closes idle connections, which would delay the shutdown. Busy ones finish their response first.
+    /// Closes idle connections, which would delay shutdown. Busy connections finish their response first.
     pub(crate) fn close_pool(&self) {
         self.pool().clear();
     }
@@ -154,7 +158,8 @@ impl Backend {
         };
         let stream = tokio::time::timeout(CONNECT_TIMEOUT, handshake).await;
         let stream = stream.map_err(std::io::Error::from)??;
-        // Every certificate of the cluster is valid for 127.0.0.1, and users' tokens are about to be sent.
+        // Check the peer's identity before sending users' tokens. The TLS handshake is not enough, because
+        // every certificate in the cluster is valid for 127.0.0.1.
         let leaf = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
         let found = leaf
             .and_then(peer_identity)

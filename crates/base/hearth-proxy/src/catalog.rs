@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::backend::Backend;
 use crate::routes::Routes;
 
-/// A service may have restarted with new endpoints after this long.
+/// How long a complete snapshot is cached. A service may restart with new endpoints in the meantime.
 const MAX_AGE: Duration = Duration::from_secs(30);
 /// Minimum time between attempts while a document is missing.
 const RETRY: Duration = Duration::from_millis(250);
@@ -19,13 +19,13 @@ const RETRY: Duration = Duration::from_millis(250);
 #[derive(Debug, Default)]
 pub(crate) struct Catalog {
     current: Mutex<Arc<Snapshot>>,
-    /// When the last refresh ended. Held during a refresh, so that concurrent requests share one.
+    /// When the last refresh ended. The lock is held during a refresh, so that concurrent requests share it.
     refreshed: tokio::sync::Mutex<Option<Instant>>,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Snapshot {
-    /// By backend. A document is kept while its service is down.
+    /// Indexed by backend. The last fetched document is kept while its service is down.
     documents: Vec<Option<Arc<Value>>>,
     pub(crate) routes: Routes,
 }
@@ -35,7 +35,7 @@ impl Snapshot {
         self.documents.get(backend)?.as_deref()
     }
 
-    /// The first backend whose document has never been fetched.
+    /// Returns the index of the first backend whose document has never been fetched.
     pub(crate) fn missing(&self) -> Option<usize> {
         self.documents.iter().position(Option::is_none)
     }
@@ -49,7 +49,7 @@ impl Catalog {
             .clone()
     }
 
-    /// The snapshot, refreshed first if it is old or incomplete.
+    /// Returns the snapshot, refreshing it first if it is stale or incomplete.
     pub(crate) async fn fresh(&self, backends: &[Backend]) -> Arc<Snapshot> {
         let mut refreshed = self.refreshed.lock().await;
         let old = self.current();

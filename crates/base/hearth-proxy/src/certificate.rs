@@ -8,10 +8,10 @@ use rustls::server::ParsedCertificate;
 use rustls::sign::CertifiedKey;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-/// A chain has a few kilobytes.
+/// A generous limit: a certificate chain is only a few kilobytes.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
-/// Why a certificate and key cannot be served.
+/// A problem with the operator's certificate or key file.
 #[derive(Debug, thiserror::Error)]
 #[error("`{}` {problem}", .path.display())]
 pub(crate) struct CertificateError {
@@ -26,7 +26,7 @@ fn error(path: &Path, problem: impl Into<String>) -> CertificateError {
     }
 }
 
-/// The operator's files. They may be the same one.
+/// The paths of the operator's certificate chain and key. Both may be in the same file.
 #[derive(Debug)]
 pub(crate) struct CertificateFiles {
     pub(crate) certificate: PathBuf,
@@ -56,6 +56,7 @@ impl CertificateFiles {
         };
         let leaf = chain.remove(index);
         self.check(&leaf).map_err(invalid)?;
+        // If the leaf came last, the rest of the chain is in reverse order too.
         if index == chain.len() {
             chain.reverse();
         }
@@ -99,7 +100,7 @@ impl CertificateFiles {
     }
 }
 
-/// Whether a certificate is valid for a host name.
+/// Returns whether a certificate is valid for a host name.
 pub(crate) fn covers(leaf: &CertificateDer<'_>, name: &str) -> bool {
     match (ParsedCertificate::try_from(leaf), ServerName::try_from(name)) {
         (Ok(leaf), Ok(name)) => rustls::client::verify_server_name(&leaf, &name).is_ok(),
@@ -107,7 +108,8 @@ pub(crate) fn covers(leaf: &CertificateDer<'_>, name: &str) -> bool {
     }
 }
 
-/// The file's text without what editors and copying add: byte order marks, indentation and foreign line endings.
+/// Reads a PEM file, removing what editors and copy-and-paste add: byte order marks, indentation and CR line
+/// endings.
 fn read(path: &Path) -> Result<String, CertificateError> {
     let unreadable = |cause| error(path, format!("cannot be read: {cause}"));
     let metadata = std::fs::metadata(path).map_err(unreadable)?;
@@ -135,7 +137,7 @@ pub(crate) mod tests {
 
     pub(crate) const NAME: &str = "cloud.example.com";
 
-    /// A self-signed certificate and its key.
+    /// Returns a self-signed certificate and its key.
     pub(crate) fn issue(name: &str, last_year: i32) -> (String, String) {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::new([name.to_owned()]).unwrap();

@@ -9,8 +9,8 @@ use crate::config::TrustedProxy;
 
 pub(crate) const FORWARDED_FOR: &str = "x-forwarded-for";
 
-/// The nearest hop that is not a trusted proxy. Each proxy appends the address of its peer to `X-Forwarded-For`, so
-/// the entries further left were written by the client and prove nothing.
+/// Returns the nearest hop that is not a trusted proxy. Each proxy appends its peer's address to
+/// `X-Forwarded-For`, so entries further to the left come from the client and cannot be trusted.
 pub(crate) fn resolve(
     peer: IpAddr,
     headers: &HeaderMap,
@@ -24,13 +24,14 @@ pub(crate) fn resolve(
     let mut client = peer.to_canonical();
     while trusted.iter().any(|proxy| proxy.0.contains(&client)) {
         let Some(hop) = hops.next() else { break };
-        // Falling back to the proxy's own address could satisfy a policy's address condition.
+        // Fail on a malformed entry. Falling back to the proxy's own address could wrongly satisfy a policy's
+        // address condition.
         client = parse(&String::from_utf8_lossy(hop))?.to_canonical();
     }
     Ok(client)
 }
 
-/// Some load balancers add the port.
+/// Parses an `X-Forwarded-For` entry, to which some load balancers add a port.
 fn parse(hop: &str) -> Result<IpAddr, ApiError> {
     let bare = hop.trim_matches(['[', ']']).parse();
     bare.or_else(|_| hop.parse::<SocketAddr>().map(|address| address.ip()))

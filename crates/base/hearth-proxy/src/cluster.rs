@@ -11,24 +11,25 @@ use hearth_service::tasks::chain;
 
 use crate::backend::Backend;
 
-/// Bounds the work that unauthenticated health checks can cause.
+/// How long a status is cached. This bounds the work that unauthenticated health checks can cause.
 const MAX_AGE: Duration = Duration::from_millis(500);
 const QUORUM_TIMEOUT: Duration = Duration::from_millis(1500);
 
 #[derive(Debug)]
 pub(crate) struct Cluster {
     chainfire: Option<Client>,
-    /// Held during a check, so that concurrent requests share one.
+    /// The time and result of the last check. The lock is held during a check, so that concurrent requests
+    /// share it.
     last: tokio::sync::Mutex<(Option<Instant>, Status)>,
 }
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Status {
-    /// Why this node is not ready. Empty if it is.
+    /// The reasons why this node is not ready. Empty if it is ready.
     pub(crate) problems: Vec<String>,
-    /// The same for programs; see [`hearth_service::health::WAITING_FOR`].
+    /// The machine-readable form of `problems`; see [`hearth_service::health::WAITING_FOR`].
     pub(crate) waiting_for: Vec<String>,
-    /// The control-plane nodes as last seen, without loopback addresses.
+    /// The last known addresses of the control-plane nodes, excluding loopback addresses.
     pub(crate) nodes: Option<BTreeSet<IpAddr>>,
 }
 
@@ -54,7 +55,8 @@ impl Cluster {
         status.problems = problems.into_iter().flatten().collect();
         match members {
             Ok(members) => status.nodes = Some(members.iter().filter_map(address).collect()),
-            // Members of the first release do not know this role. They still have a quorum.
+            // Members that run the first release deny the proxy's role, which they do not know. That does not
+            // mean that the quorum is lost.
             Err(ErrorKind::PermissionDenied) => {}
             Err(_) => {
                 status.problems.push("Chainfire has no quorum".to_owned());
@@ -65,7 +67,8 @@ impl Cluster {
         status.clone()
     }
 
-    /// The read is linearizable, so it also proves that this node reaches a quorum.
+    /// Lists Chainfire's members. The read is linearizable, so success also proves that this node can reach a
+    /// quorum.
     async fn members(&self) -> Result<Vec<Member>, ErrorKind> {
         let Some(chainfire) = &self.chainfire else {
             return Ok(vec![]);

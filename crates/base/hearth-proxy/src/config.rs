@@ -8,22 +8,23 @@ use hearth_service::config::{ServiceConfig, TlsConfig};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-/// `hearthd api --config FILE`.
+/// The configuration for `hearthd api --config FILE`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
-    /// The process.
+    /// Settings common to all processes.
     pub service: ServiceConfig,
-    /// Its certificate from the cluster's CA.
+    /// The proxy's certificate from the cluster's CA.
     pub tls: TlsConfig,
-    /// Chainfire, whose members are the control-plane nodes. Without it, clients learn no other nodes.
+    /// The connection to Chainfire, whose members are the control-plane nodes. Without it, the proxy cannot
+    /// tell clients about other nodes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub chainfire_client: Option<ClientConfig>,
-    /// The proxy.
+    /// Settings of the proxy.
     pub api: Api,
 }
 
-/// `[api]`.
+/// The `[api]` table.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Api {
@@ -38,7 +39,7 @@ pub struct Api {
     /// The operator's certificate chain (PEM). Reloaded when it changes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub certificate: Option<PathBuf>,
-    /// Its private key (PEM). Default: the key in the `certificate` file.
+    /// The private key of `certificate` (PEM). Default: the key in the `certificate` file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<PathBuf>,
     /// Reverse proxies whose `X-Forwarded-For` header is trusted.
@@ -47,17 +48,17 @@ pub struct Api {
     /// A directory with a release's CLI archives and Terraform providers, which the web console offers to anyone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub downloads_dir: Option<PathBuf>,
-    /// The services. The first one gets the paths that several or none of them document.
+    /// The services to forward to. Paths that several services or none document go to the first one.
     pub backends: Vec<BackendConfig>,
 }
 
-/// `[[api.backends]]`.
+/// An entry of `[[api.backends]]`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BackendConfig {
     /// The service's role. Its certificate must have the identity `service/NAME`.
     pub name: String,
-    /// Its HTTPS port.
+    /// The address of the service's HTTPS port.
     pub address: SocketAddr,
 }
 

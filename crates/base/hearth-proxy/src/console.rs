@@ -1,4 +1,4 @@
-//! The web console's files.
+//! Serves the web console's static files.
 
 use axum::response::{IntoResponse as _, Redirect, Response};
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
@@ -8,22 +8,23 @@ const PREFIX: &str = "/console/";
 /// Files in this directory have a hash of their content in their name.
 const HASHED: &str = "assets/";
 const INDEX: &str = "index.html";
-/// noVNC draws the guest's cursor and compressed rectangles from `data:` URLs.
+/// `img-src` allows `data:` URLs because noVNC uses them to draw the guest's cursor and compressed
+/// rectangles.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; \
                       connect-src 'self'; form-action 'self'; frame-ancestors 'none'; base-uri 'none'";
 
 /// A file of the web console.
 #[derive(Clone, Copy, Debug)]
 pub struct Asset {
-    /// Its path in the console's build directory.
+    /// The path relative to the console's build directory.
     pub path: &'static str,
-    /// Its content.
+    /// The uncompressed content.
     pub plain: &'static [u8],
-    /// Its content, compressed with gzip.
+    /// The gzip-compressed content.
     pub gzip: &'static [u8],
 }
 
-/// The response, if the request is for the console.
+/// Returns the response to a request for the console, or `None` for any other request.
 pub(crate) fn serve(assets: &[Asset], method: &Method, path: &str, headers: &HeaderMap) -> Option<Response> {
     if assets.is_empty() || !matches!(*method, Method::GET | Method::HEAD) {
         return None;
@@ -34,7 +35,7 @@ pub(crate) fn serve(assets: &[Asset], method: &Method, path: &str, headers: &Hea
     let path = path.strip_prefix(PREFIX)?;
     let find = |path: &str| assets.iter().find(|asset| asset.path == path);
     let is_hashed = path.starts_with(HASHED);
-    // Any other path is a page, which the console's own router renders.
+    // An unknown path outside the assets directory is a client-side route, so it gets the index page.
     let Some(asset) = find(path).or_else(|| find(INDEX).filter(|_| !is_hashed)) else {
         return Some(StatusCode::NOT_FOUND.into_response());
     };
@@ -59,7 +60,7 @@ pub(crate) fn serve(assets: &[Asset], method: &Method, path: &str, headers: &Hea
     Some((fields, encoding, asset.gzip).into_response())
 }
 
-/// Whether a header lists `wanted` with a weight above zero (RFC 9110 section 12.4.2).
+/// Returns whether the header `name` lists `wanted` with a weight above zero (RFC 9110 section 12.4.2).
 fn accepts(headers: &HeaderMap, name: &header::HeaderName, wanted: &str) -> bool {
     let values = headers
         .get_all(name)

@@ -20,9 +20,10 @@ use tokio::fs;
 use tokio::sync::Semaphore;
 use tokio_util::io::ReaderStream;
 
-/// Downloads need no sign-in, so nothing else in the directory is served.
+/// Downloads are unauthenticated, so only files with these prefixes are served.
 const PUBLIC_PREFIXES: [&str; 3] = ["hearth-cli-", "terraform-provider-hearth_", "SHA256SUMS"];
-/// Where the package has the CLI. After a rolling upgrade there is none beside `hearthd`.
+/// The path of the packaged CLI. It is the fallback after a rolling upgrade, which leaves no CLI next to
+/// `hearthd`.
 const PACKAGED_CLI: &str = "/usr/bin/hearth";
 const MAX_FILES: usize = 200;
 /// Each client address hashes to one of these groups, so a client with stalled downloads blocks few others.
@@ -52,13 +53,16 @@ pub(crate) fn router<S: Clone + Send + Sync + 'static>(directory: Option<PathBuf
 }
 
 impl Downloads {
-    /// Paths and sizes by name. A request only selects among these, and never becomes part of a path.
+    /// Returns the path and size of each download, by name. A requested name is only looked up in this map
+    /// and never joined to a path, which rules out path traversal.
     async fn files(&self) -> BTreeMap<String, (PathBuf, u64)> {
-        let beside = std::env::current_exe()
+        let sibling_cli = std::env::current_exe()
             .ok()
-            .map(|own| own.with_file_name("hearth"));
-        let own = beside.into_iter().chain([PathBuf::from(PACKAGED_CLI)]);
-        let mut candidates: Vec<_> = own.map(|path| (format!("hearth-{OS}-{ARCH}"), path)).collect();
+            .map(|exe| exe.with_file_name("hearth"));
+        let cli_paths = sibling_cli.into_iter().chain([PathBuf::from(PACKAGED_CLI)]);
+        let mut candidates: Vec<_> = cli_paths
+            .map(|path| (format!("hearth-{OS}-{ARCH}"), path))
+            .collect();
         if let Some(directory) = &self.directory
             && let Ok(mut entries) = fs::read_dir(directory).await
         {
@@ -115,6 +119,7 @@ async fn download(
     let file = fs::File::open(path)
         .await
         .map_err(|error| ApiError::internal("opening a download", error))?;
+    // The closure owns the permit, so it is released when the response body is dropped.
     let chunks = ReaderStream::with_capacity(file, CHUNK_BYTES).inspect(move |_| {
         let _held = &permit;
     });

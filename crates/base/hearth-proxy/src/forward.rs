@@ -19,7 +19,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use crate::backend::{Backend, BackendError};
 use crate::client_address::FORWARDED_FOR;
 
-/// Open WebSockets. The listener's limit no longer counts a connection once it is upgraded.
+/// Maximum number of open WebSockets. The listener's connection limit stops counting a connection once it is
+/// upgraded.
 const MAX_WEBSOCKETS: usize = 4096;
 /// How long a client may keep a WebSocket that the service has closed.
 const CLOSE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
@@ -35,7 +36,8 @@ const HOP_BY_HOP: [&str; 8] = [
     "transfer-encoding",
     "upgrade",
 ];
-/// Claims about a request's origin. Services get one checked address instead.
+/// Headers in which a client can claim an origin. They are removed, and services get one verified address
+/// instead.
 const ORIGIN_CLAIMS: [&str; 5] = [
     "forwarded",
     FORWARDED_FOR,
@@ -92,8 +94,8 @@ impl Forwarder {
         let request = || Request::from_parts(head.clone(), Body::empty());
         let failed = |error| failure(backend, error);
         let mut response = backend.send(request()).await.map_err(failed)?;
-        // PlasmaVMC redirects a console to the server that the VM's node is connected to. The client may be able to
-        // reach only the cluster's public address.
+        // PlasmaVMC redirects a VM console to the server that the VM's node is connected to. Follow the
+        // redirect here, because the client may only be able to reach the cluster's public address.
         if let Some(address) = redirect(&response) {
             response = backend.send_to(address, request()).await.map_err(failed)?;
         }
@@ -109,6 +111,8 @@ impl Forwarder {
     }
 }
 
+/// Copies bytes in both directions between two upgraded connections, until the service closes its side or the
+/// proxy stops.
 async fn tunnel(
     client: OnUpgrade,
     service: OnUpgrade,
@@ -119,7 +123,7 @@ async fn tunnel(
         let (mut from_client, mut to_client) = tokio::io::split(TokioIo::new(client.await?));
         let (mut from_service, mut to_service) = tokio::io::split(TokioIo::new(service.await?));
         let up = async {
-            // After a failure, the service's last bytes must still reach the client.
+            // Errors in this direction are ignored, so that the service's last bytes still reach the client.
             let _ = tokio::io::copy(&mut from_client, &mut to_service).await;
             let _ = to_service.shutdown().await;
         };
@@ -208,7 +212,8 @@ fn relay(response: http::Response<Incoming>) -> Response {
     response
 }
 
-/// Clients may retry an `Unavailable` request on another node, so a request that was sent gets another kind.
+/// Converts a backend error to an API error. Clients may retry an `Unavailable` request on another node, so a
+/// request that may have reached the service gets a different kind.
 fn failure(backend: &Backend, error: BackendError) -> ApiError {
     match error {
         BackendError::Connect(_) | BackendError::Identity(_) => unavailable(&backend.name).source(error),

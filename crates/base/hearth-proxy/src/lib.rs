@@ -1,7 +1,8 @@
-//! The API proxy (`hearthd api`): all REST APIs and the sign-in pages on one HTTPS port, forwarded to the services of
-//! the same node. It also serves the web console's files.
+//! The API proxy (`hearthd api`). It serves all REST APIs and the sign-in pages on one HTTPS port by
+//! forwarding requests to the services on the same node. It also serves the web console's files.
 //!
-//! What it does not know: any service's endpoints (it reads their OpenAPI documents), users or permissions.
+//! This crate knows nothing about users or permissions. It learns each service's endpoints from its OpenAPI
+//! document.
 //!
 //! Entry points: [`Config`], [`run`], [`run_with_console`].
 //!

@@ -1,4 +1,4 @@
-//! One OpenAPI document out of those of all services.
+//! Merges the OpenAPI documents of all services into one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,7 +6,7 @@ use serde_json::{Map, Value, json};
 
 use crate::routes::{SERVICE_PREFIX, shape};
 
-/// Paths that the proxy answers itself.
+/// Paths that the proxy serves itself.
 pub(crate) const OWN_PATHS: [&str; 8] = [
     "/.well-known/hearth",
     "/health",
@@ -27,7 +27,8 @@ type Components = BTreeMap<String, Value>;
 /// New names of components, by `SECTION/NAME`.
 type Renames = BTreeMap<String, String>;
 
-/// Merges the documents of named services. Where names or paths collide, the earlier service keeps its own.
+/// Merges the documents of the named services. If names or paths collide, the earlier service keeps them and
+/// the later one gets a prefix.
 pub(crate) fn merge(documents: &[(&str, &Value)]) -> Value {
     let own: Value = serde_json::from_str(include_str!("openapi.json")).unwrap_or_default();
     let mut merged = Merged::default();
@@ -88,7 +89,10 @@ impl Merged {
         }
     }
 
-    /// Equal components are shared. One that refers to a renamed component is no longer equal, hence the loop.
+    /// Chooses new names for the components of `service` that collide with different components of the same
+    /// name. Identical components are shared.
+    ///
+    /// Renaming a component changes those that refer to it, so this repeats until no collision is left.
     fn renames(&self, service: &str, components: &Components) -> Renames {
         let prefix: String = service.split('-').map(capitalize).collect();
         let mut renames = Renames::new();
@@ -120,7 +124,8 @@ impl Merged {
     }
 }
 
-/// A document's default security applies only to its own operations, so each gets a copy.
+/// Copies a document's default security into an operation, because the default must not apply to other
+/// services' operations after the merge.
 fn inline_security(operation: &mut Map<String, Value>, document: &Value, renames: &Renames) {
     let security = operation.get("security").or_else(|| document.get("security"));
     let Some(Value::Array(requirements)) = security else {
@@ -150,7 +155,8 @@ fn components(document: &Value) -> Components {
     all
 }
 
-/// Rewrites every string that is a reference, because discriminator mappings have them too, not only `$ref`.
+/// Returns `value` with its component references renamed. Every string is checked, because references appear
+/// in discriminator mappings as well as in `$ref`.
 fn renamed(value: &Value, renames: &Renames) -> Value {
     match value {
         Value::String(text) => match text.strip_prefix(COMPONENTS).and_then(|key| renames.get(key)) {
@@ -168,6 +174,7 @@ fn renamed(value: &Value, renames: &Renames) -> Value {
     }
 }
 
+/// Returns `wanted`, with a number appended if the name is taken.
 fn unused(wanted: &str, is_taken: &dyn Fn(&str) -> bool) -> String {
     let mut name = wanted.to_owned();
     let mut number = 1;
@@ -187,7 +194,7 @@ fn capitalize(word: &str) -> String {
 mod tests {
     use super::*;
 
-    /// A value with its references replaced by their targets, to a fixed depth.
+    /// Returns `value` with its references replaced by their targets, up to `depth` levels.
     fn resolved(value: &Value, document: &Value, depth: u8) -> Value {
         match value {
             Value::String(text) if text.starts_with(COMPONENTS) => {

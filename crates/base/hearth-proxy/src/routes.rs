@@ -1,8 +1,9 @@
-//! Which service a path belongs to, according to the services' OpenAPI documents.
+//! Maps request paths to services, based on the services' OpenAPI documents.
 
 use serde_json::Value;
 
-/// `/services/NAME/PATH` reaches `PATH` of that service, whichever service owns `PATH` otherwise.
+/// `/services/NAME/PATH` is routed to `PATH` on the service `NAME`, even if another service normally owns
+/// `PATH`.
 pub(crate) const SERVICE_PREFIX: &str = "/services/";
 
 /// The path templates of all services.
@@ -11,7 +12,7 @@ pub(crate) struct Routes(Vec<Route>);
 
 #[derive(Debug)]
 struct Route {
-    /// `None` is a parameter.
+    /// The template's segments; `None` stands for a parameter.
     segments: Vec<Option<String>>,
     backend: usize,
 }
@@ -20,11 +21,12 @@ struct Route {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Match {
     pub(crate) backend: usize,
-    /// Whether the path is documented, and does not just begin like one that is.
+    /// Whether the whole path matches a template, as opposed to only a prefix.
     pub(crate) exact: bool,
 }
 
-/// A template without the names of its parameters. Templates with the same shape match the same paths.
+/// Splits a template into segments, dropping the names of its parameters. Templates with the same shape match
+/// the same paths.
 pub(crate) fn shape(template: &str) -> Vec<Option<String>> {
     let segments = template.split('/').skip(1);
     segments
@@ -42,8 +44,8 @@ impl Routes {
         }));
     }
 
-    /// The service whose template shares the most leading segments with the path, so that a mistyped path gets that
-    /// service's error. A literal segment beats a parameter, and a tie goes to the earlier service.
+    /// Finds the service whose template shares the most leading segments with `path`, so that a mistyped path
+    /// gets that service's error. A literal segment beats a parameter, and a tie goes to the earlier service.
     pub(crate) fn find(&self, path: &str) -> Match {
         let segments: Vec<&str> = path.split('/').skip(1).collect();
         let ranked = self.0.iter().map(|route| {
@@ -72,7 +74,7 @@ impl Routes {
 pub(crate) mod tests {
     use super::*;
 
-    /// The committed documents, in the order of the backends.
+    /// Returns the OpenAPI documents in the repository, in backend order.
     pub(crate) fn documents() -> Vec<(&'static str, Value)> {
         let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../openapi");
         let names = ["aegis", "plasmavmc", "flashdns", "flaredb", "kindling", "monitor"];

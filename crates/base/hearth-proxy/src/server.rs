@@ -30,7 +30,7 @@ use crate::routes::SERVICE_PREFIX;
 use crate::session::{self, AEGIS, Session};
 use crate::tls::{PublicCertificate, server_config};
 
-/// Why the proxy cannot start.
+/// An error that prevents the proxy from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum ServerError {
     /// The `[api]` table is inconsistent.
@@ -39,7 +39,8 @@ pub enum ServerError {
     /// The cluster certificate cannot be used.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// The certificate has another identity, which services would grant to every request.
+    /// The certificate does not have the proxy's identity. Services would apply its permissions to every
+    /// forwarded request.
     #[error("the certificate has the identity `{0}`; the API proxy needs one for `{PROXY_IDENTITY}`")]
     Identity(String),
     /// The port is in use.
@@ -65,19 +66,15 @@ struct Proxy {
 
 type Shared = State<Arc<Proxy>>;
 
-/// Starts the proxy in the task group and returns once it listens.
+/// Starts the proxy in the task group and returns once it is listening.
 ///
-/// # Errors
-/// [`ServerError`] when it cannot start. An unusable public certificate only makes it unready, so that clients can still
-/// reach the node by its address.
+/// An unusable public certificate is not an error. It only makes the proxy report itself as not ready, so
+/// that clients can still reach the node by its address.
 pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
     run_with_console(config, tasks, &[])
 }
 
-/// Like [`run`], and serves these files as the web console.
-///
-/// # Errors
-/// As [`run`].
+/// Like [`run`], but also serves `console` as the web console.
 pub fn run_with_console(config: Config, tasks: Tasks, console: &'static [Asset]) -> RoleFuture<ServerError> {
     Box::pin(async move {
         let identity = Identity::load(&config.tls)?;
@@ -162,7 +159,7 @@ async fn readyz(State(proxy): Shared) -> Response {
     (StatusCode::SERVICE_UNAVAILABLE, headers, body).into_response()
 }
 
-/// For collectors on this node only, because the port may face the internet.
+/// Serves metrics to collectors on this node only, because the port may be exposed to the internet.
 async fn metrics(
     State(proxy): Shared,
     ConnectInfo(peer): ConnectInfo<SocketAddr>,
@@ -207,7 +204,8 @@ async fn discovery(State(proxy): Shared) -> Result<Json<Value>, ApiError> {
     Ok(Json(body))
 }
 
-/// Fails while a document is missing: a client generated from the rest would silently lack a service.
+/// Serves the merged OpenAPI document. Fails while any service's document is missing, because a client
+/// generated from the rest would silently lack that service.
 async fn openapi(State(proxy): Shared) -> Result<Json<Value>, ApiError> {
     let snapshot = proxy.catalog.fresh(&proxy.backends).await;
     let mut documents = vec![];
@@ -220,6 +218,8 @@ async fn openapi(State(proxy): Shared) -> Result<Json<Value>, ApiError> {
     Ok(Json(merge(&documents)))
 }
 
+/// Handles every request without a route of its own: serves a console file, or forwards the request to a
+/// service.
 async fn dispatch(
     State(proxy): Shared,
     ConnectInfo(peer): ConnectInfo<SocketAddr>,
@@ -268,6 +268,7 @@ async fn dispatch(
         ("code", response.status().as_str().to_owned()),
     ];
     proxy.requests.get_or_create(&labels).inc();
+    // A 404 is not conclusive if the path may belong to a service whose routes are still unknown.
     match unknown {
         Some(service) if response.status() == StatusCode::NOT_FOUND => Err(unavailable(service)),
         _ => Ok(response),
@@ -275,6 +276,7 @@ async fn dispatch(
 }
 
 impl Proxy {
+    /// Forwards a request, first exchanging its browser session, if any, for an access token.
     async fn forward(
         &self,
         backend: &Backend,
@@ -324,13 +326,14 @@ impl Proxy {
         })
     }
 
-    /// The backend for a path. For an undocumented path, also a service whose routes are unknown and which may own it.
+    /// Returns the index of the backend for `path`. For an undocumented path, also returns the name of a
+    /// service that may own it because its document is missing.
     async fn route(&self, path: &str) -> Result<(usize, Option<&str>), ApiError> {
         let mut snapshot = self.catalog.current();
         if snapshot.document(0).is_none() || !snapshot.routes.find(path).exact {
             snapshot = self.catalog.fresh(&self.backends).await;
         }
-        // The first service wins shared paths, so no route is certain without its document.
+        // The first service takes precedence on shared paths, so no route is certain without its document.
         if snapshot.document(0).is_none() {
             return Err(unavailable(self.name(0)));
         }

@@ -19,20 +19,20 @@ use crate::forward::unavailable;
 pub(crate) const AEGIS: &str = "aegis";
 const COOKIE: &str = "__Host-hearth=";
 const SESSION_HEADER: &str = "hearth-session";
-/// The exchange reads from Chainfire, so it must outlast a busy node or an election.
+/// The exchange reads from Chainfire, so the timeout must allow for a busy node or a leader election.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(15);
 const API_PREFIX: &str = "/v1/";
-/// Returns an access token, which would then be readable by scripts.
+/// This endpoint returns an access token, which scripts could then read. Sessions may not use it.
 const TOKENS_PATH: &str = "/v1/whoami/tokens";
 
 /// The session cookie of a request that has no other credentials.
 pub(crate) struct Session(HeaderValue);
 
 impl Session {
-    /// The session of a request for `path` of a service.
+    /// Extracts the session from a request for `path` of a service.
     ///
     /// # Errors
-    /// 403 if another origin made the browser send it.
+    /// Returns 403 for a cross-origin request, or a request for an access token.
     pub(crate) fn of(
         request: &Request,
         path: &str,
@@ -56,10 +56,10 @@ impl Session {
         Ok(Some(Self(cookie)))
     }
 
-    /// Replaces the request's cookies by an access token for that request to `service`.
+    /// Replaces the request's cookies with an access token for this request to `service`.
     ///
     /// # Errors
-    /// 401 if the session has ended; 503 if Aegis cannot tell.
+    /// Returns 401 if the session has ended, and 503 if Aegis cannot check it.
     pub(crate) async fn authenticate(
         self,
         aegis: &Backend,
@@ -100,7 +100,8 @@ impl Session {
     }
 }
 
-/// Keeps a response out of caches, and keeps users' data in it from running as a page of this origin.
+/// Adds headers that keep a response out of caches, and prevent user data in it from running as a page of
+/// this origin.
 pub(crate) fn protect(response: &mut Response) {
     for (name, value) in [
         (header::CACHE_CONTROL, "no-store"),
@@ -116,7 +117,7 @@ pub(crate) fn protect(response: &mut Response) {
     }
 }
 
-/// The session cookie, if there is exactly one.
+/// Returns the session cookie, if there is exactly one.
 fn cookie(headers: &HeaderMap) -> Option<HeaderValue> {
     let values = headers
         .get_all(header::COOKIE)
@@ -131,8 +132,11 @@ fn cookie(headers: &HeaderMap) -> Option<HeaderValue> {
     }
 }
 
-/// `SameSite` is not enough: other ports of this host and sibling names, where guests may serve pages, are the same
-/// site. Browsers send `Origin` with every change and every WebSocket, and `Sec-Fetch-Site` with reads too.
+/// Returns whether a request comes from the cluster's own pages.
+///
+/// `SameSite` is not enough, because other ports of this host and sibling host names, where guests may serve
+/// pages, count as the same site. Browsers send `Origin` with every state-changing request and every
+/// WebSocket handshake, and send `Sec-Fetch-Site` with reads too.
 fn is_same_origin(request: &Request, public_url: Option<&str>) -> bool {
     let headers = request.headers();
     let Some(origin) = headers.get(header::ORIGIN) else {
@@ -148,8 +152,10 @@ fn is_same_origin(request: &Request, public_url: Option<&str>) -> bool {
         .to_str()
         .ok()
         .and_then(|origin| origin.strip_prefix("https://"));
-    let mut own = host.into_iter().chain(public);
-    origin.is_some_and(|origin| own.any(|own| own.trim_end_matches(":443").eq_ignore_ascii_case(origin)))
+    let mut allowed_hosts = host.into_iter().chain(public);
+    origin.is_some_and(|origin| {
+        allowed_hosts.any(|allowed| allowed.trim_end_matches(":443").eq_ignore_ascii_case(origin))
+    })
 }
 
 #[cfg(test)]
@@ -158,7 +164,7 @@ mod tests {
 
     const OWN: (&str, &str) = ("origin", "https://cloud.test:8440");
 
-    /// Whether the session is used; `None` if the request is refused.
+    /// Returns whether the session is used, or `None` if the request is rejected.
     fn outcome(method: &str, path: &str, fields: &[(&str, &str)]) -> Option<bool> {
         let mut request = http::Request::builder().method(method).uri(path);
         let always = [

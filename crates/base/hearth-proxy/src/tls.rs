@@ -1,4 +1,5 @@
-//! The certificate for each connection: the operator's for the names that it covers, otherwise the cluster's.
+//! Selects the certificate for each connection: the operator's certificate for the names that it covers, and
+//! otherwise the one from the cluster CA.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
@@ -10,7 +11,7 @@ use rustls::sign::CertifiedKey;
 
 use crate::certificate::{CertificateFiles, covers};
 
-/// The operator's certificate. Its files are read again on use, at most every [`RECHECK`].
+/// The operator's certificate. Its files are reloaded on use, at most once per [`RECHECK`].
 #[derive(Debug)]
 pub(crate) struct PublicCertificate {
     files: CertificateFiles,
@@ -21,7 +22,7 @@ pub(crate) struct PublicCertificate {
 struct State {
     checked: Option<Instant>,
     current: Option<Arc<CertifiedKey>>,
-    /// Why the last load failed. Each new error is logged once.
+    /// The error of the last load, if it failed. Each distinct error is logged once.
     error: Option<String>,
 }
 
@@ -31,11 +32,12 @@ impl PublicCertificate {
             files,
             state: Mutex::default(),
         };
+        // The first access loads the files, so that an error is logged at startup.
         drop(certificate.state());
         certificate
     }
 
-    /// Why there is no certificate to serve, if no pair has loaded since the start.
+    /// Returns the load error if no certificate has been loaded since startup.
     pub(crate) fn problem(&self) -> Option<String> {
         let state = self.state();
         state.error.clone().filter(|_| state.current.is_none())
@@ -94,7 +96,8 @@ impl ResolvesServerCert for Resolver {
     }
 }
 
-/// No client certificate is requested: it could not be passed on, and browsers would prompt for one.
+/// Builds the TLS configuration of the proxy's port. It requests no client certificate, because the proxy
+/// could not forward one, and browsers would prompt for it.
 pub(crate) fn server_config(
     identity: Identity,
     public: Option<Arc<PublicCertificate>>,

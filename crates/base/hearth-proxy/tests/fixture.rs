@@ -1,4 +1,4 @@
-//! A CA, stand-in services and a proxy.
+//! The test fixture: a CA, mock services and a proxy.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -57,7 +57,7 @@ impl Fixture {
         files
     }
 
-    /// Serves `router` as the service `name`, with a document that lists `paths`.
+    /// Serves `router` as the service `name`, with an OpenAPI document that lists `paths`.
     pub(crate) async fn service(&self, name: &str, address: SocketAddr, paths: &[&str], router: Router) {
         let paths: Value = paths.iter().map(|path| (*path, json!({"get": {}}))).collect();
         let router = router
@@ -78,7 +78,8 @@ impl Fixture {
             .spawn("service", Kind::Critical, async { Ok(server.await?) });
     }
 
-    /// The proxy's configuration, with the certificate of `identity` and these keys of `[api]`.
+    /// Returns a proxy configuration with a certificate for `identity`. `api` holds additional keys of the
+    /// `[api]` table.
     pub(crate) fn config(&self, identity: &str, backends: &[(&str, SocketAddr)], mut api: Value) -> Config {
         api["listen"] = json!(self.address);
         api["backends"] = backends
@@ -99,7 +100,7 @@ impl Fixture {
         Arc::new(anonymous_client_config(&self.directory.path().join(ca)).unwrap())
     }
 
-    /// A client that trusts the file `ca` and finds `cloud.example.com` at the proxy.
+    /// Returns a client that trusts the CA file `ca` and resolves `cloud.example.com` to the proxy.
     pub(crate) fn client(&self, ca: &str) -> reqwest::Client {
         reqwest::Client::builder()
             .tls_backend_preconfigured(rustls::ClientConfig::clone(&self.tls(ca)))

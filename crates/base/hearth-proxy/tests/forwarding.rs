@@ -1,4 +1,4 @@
-//! What clients and services see of the proxy.
+//! Tests of request forwarding, as seen by clients and services.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use tokio_rustls::client::TlsStream;
 
 use crate::fixture::{Fixture, free_address};
 
-/// Responds at `path` with the service's name and the target of the request.
+/// Returns a router that responds at `path` with the service's name and the request's URI.
 fn named(name: &'static str, path: &str) -> Router {
     Router::new().route(
         path,

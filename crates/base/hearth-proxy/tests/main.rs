@@ -1,4 +1,4 @@
-//! The proxy in front of small stand-in services, over real TLS on loopback.
+//! Integration tests that run the proxy in front of mock services, over real TLS on loopback.
 #![expect(clippy::unwrap_used, reason = "test helpers")]
 
 mod fixture;

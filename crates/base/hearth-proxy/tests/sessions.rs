@@ -1,4 +1,4 @@
-//! What a service learns about a client: its token, but not its cookie or its own claims of origin.
+//! Tests that a service receives the client's access token, but not its cookie or its forwarding headers.
 
 use axum::Router;
 use axum::routing::{any, post};
@@ -15,7 +15,8 @@ const ORIGIN_CLAIMS: [&str; 5] = [
     "x-real-ip",
 ];
 
-/// Aegis's exchange. The token names the kind that was requested.
+/// Mocks Aegis's session exchange. The returned token is the query string, which shows the kind of token that
+/// was requested.
 async fn exchange(uri: Uri, headers: HeaderMap) -> (StatusCode, String) {
     let status = match headers["hearth-session"].as_bytes() {
         b"live" => StatusCode::OK,

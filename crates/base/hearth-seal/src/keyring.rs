@@ -1,20 +1,21 @@
 //! The contents of a seal key file.
 //!
-//! Until its first rotation, the file is one key. Afterwards it is `HEARTHKR`, the format version and the index of the current
-//! key (32 bits each, big-endian), and the keys, oldest first. No key is ever dropped, so older backups still open.
+//! Until its first rotation, the file holds a single raw key. Afterwards it holds the magic `HEARTHKR`, the
+//! format version and the index of the current key (32 bits each, big-endian), followed by all keys, oldest
+//! first. Keys are never removed, so older backups can still be opened.
 
 use std::fmt;
 use std::path::Path;
 
 use crate::{KEY_LEN, KeyFileError};
 
-/// The magic and version 2.
+/// The magic bytes, followed by format version 2.
 const HEADER: &[u8] = b"HEARTHKR\0\0\0\x02";
 
 /// A seal key.
 pub type Key = [u8; KEY_LEN];
 
-/// The keys that open data, one of which seals it.
+/// A set of keys. Any of them can open data; only the current one seals new data.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Keyring {
     first: Key,
@@ -29,7 +30,7 @@ impl fmt::Debug for Keyring {
 }
 
 impl Keyring {
-    /// A keyring that was never rotated.
+    /// Creates a keyring with a single key.
     pub fn new(key: Key) -> Self {
         Self {
             first: key,
@@ -44,7 +45,7 @@ impl Keyring {
         Self::parse(&bytes).ok_or_else(|| KeyFileError::Length(path.to_owned(), bytes.len()))
     }
 
-    /// Reads the contents of a seal key file.
+    /// Parses the contents of a seal key file.
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         if let Ok(key) = bytes.try_into() {
             return Some(Self::new(key));
@@ -62,7 +63,7 @@ impl Keyring {
         })
     }
 
-    /// The contents of its file.
+    /// Serializes the keyring in the key file format.
     pub fn to_bytes(&self) -> Vec<u8> {
         if self.later.is_empty() {
             return self.first.to_vec();
@@ -81,29 +82,29 @@ impl Keyring {
         .concat()
     }
 
-    /// The key that the cluster began with, which identifies it across rotations.
+    /// Returns the cluster's original key, which identifies the cluster across rotations.
     pub fn first(&self) -> &Key {
         &self.first
     }
 
-    /// The key that seals.
+    /// Returns the key that seals new data.
     pub fn current(&self) -> &Key {
         &self.current
     }
 
-    /// All keys, oldest first.
+    /// Returns all keys, oldest first.
     pub fn keys(&self) -> impl DoubleEndedIterator<Item = &Key> {
         std::iter::once(&self.first).chain(&self.later)
     }
 
-    /// Adds a key that opens data but does not seal yet.
+    /// Adds a key for opening data. It is not used for sealing until [`Self::activate`] is called.
     pub fn add(&mut self, key: Key) {
         if !self.keys().any(|known| *known == key) {
             self.later.push(key);
         }
     }
 
-    /// Seals with `key` from now on, if it was added after the current one.
+    /// Makes `key` the current key. Does nothing unless it was added after the current key.
     pub fn activate(&mut self, key: &Key) {
         if self
             .keys()

@@ -1,10 +1,11 @@
 //! Encryption of data at rest: AES-256-GCM with random nonces, and key derivation with HMAC-SHA256.
 //!
-//! It does not know what is sealed, or how a caller encodes and stores the result.
+//! This crate does not know what is sealed, or how a caller encodes and stores the result.
 //!
 //! Entry points: [`Sealer`], [`Keyring`].
 //!
-//! Invariants: data opens only unmodified, with the key and the context that sealed it; a key is never printed.
+//! Invariants: sealed data opens only if it is unmodified, and only with the key and context that sealed it;
+//! keys are never printed.
 
 mod keyring;
 
@@ -17,28 +18,30 @@ use aws_lc_rs::aead::{AES_256_GCM, Aad, Nonce, RandomizedNonceKey};
 use aws_lc_rs::hmac;
 pub use keyring::{Key, Keyring};
 
-/// Bytes of a key.
+/// The length of a key, in bytes.
 pub const KEY_LEN: usize = 32;
 
-/// Why a key file cannot be used.
+/// An error in loading a key file.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyFileError {
-    /// It cannot be read.
+    /// The file cannot be read.
     #[error("cannot read the seal key `{0}`; `hearth cluster init` creates it")]
     Read(PathBuf, #[source] std::io::Error),
-    /// It is neither a key nor a keyring.
+    /// The file is neither a single key nor a keyring.
     #[error("the seal key `{0}` has {1} bytes; it must be 32 random bytes, or a keyring of format version 2")]
     Length(PathBuf, usize),
 }
 
-/// A keyed hash. With a random `key` and a label as `data`, it derives a key for one purpose.
+/// Computes HMAC-SHA256. With a random `key` and a label as `data`, the result is a derived key for that
+/// label's purpose.
 pub fn hmac_sha256(key: &[u8], data: &[u8]) -> [u8; KEY_LEN] {
     let mut digest = [0; KEY_LEN];
     digest.copy_from_slice(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), data).as_ref());
     digest
 }
 
-/// Seals and opens with a keyring. Sealing fails only if the system has no randomness.
+/// Encrypts (seals) and decrypts (opens) data with a keyring. Sealing fails only if the system cannot provide
+/// randomness.
 pub struct Sealer {
     keyring: RwLock<Keyring>,
     file: Option<PathBuf>,
@@ -51,7 +54,7 @@ impl fmt::Debug for Sealer {
 }
 
 impl Sealer {
-    /// `key` must be random, or derived from a random key.
+    /// Creates a sealer with a fixed key, which must be random or derived from a random key.
     pub fn new(key: [u8; KEY_LEN]) -> Self {
         Self {
             keyring: RwLock::new(Keyring::new(key)),
@@ -59,7 +62,7 @@ impl Sealer {
         }
     }
 
-    /// Reads a seal key file, and follows its rotations.
+    /// Loads a seal key file. Later rotations of the file are picked up automatically.
     pub fn load(path: &Path) -> Result<Self, KeyFileError> {
         Ok(Self {
             keyring: RwLock::new(Keyring::load(path)?),
@@ -67,7 +70,8 @@ impl Sealer {
         })
     }
 
-    /// The keys as the file has them now. A file that is unreadable, or has lost a key, is ignored.
+    /// Reloads the key file and returns the keys. The file is ignored if it is unreadable or lacks a key that
+    /// was loaded earlier, so existing data can still be opened.
     pub fn keyring(&self) -> Keyring {
         if let Some(Ok(read)) = self.file.as_deref().map(Keyring::load) {
             let mut known = self.keyring.write().unwrap_or_else(PoisonError::into_inner);
@@ -85,18 +89,18 @@ impl Sealer {
             .clone()
     }
 
-    /// Derives a key for another purpose. A rotation does not change it.
+    /// Derives a key for another purpose. Key rotation does not change the result.
     pub fn derive_key(&self, label: &str) -> [u8; KEY_LEN] {
         hmac_sha256(self.cached().first(), label.as_bytes())
     }
 
-    /// Returns nonce, ciphertext and tag.
+    /// Encrypts `plain` and returns the concatenated nonce, ciphertext and tag.
     pub fn seal(&self, context: &[u8], plain: &[u8]) -> Option<Vec<u8>> {
         let (nonce, body) = self.seal_detached(context, plain.to_vec())?;
         Some([&nonce[..], &body].concat())
     }
 
-    /// Opens the result of [`Self::seal`], whichever key was current then.
+    /// Decrypts the result of [`Self::seal`], trying all keys from newest to oldest.
     pub fn open(&self, context: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
         let open = |keyring: Keyring| {
             keyring
@@ -107,7 +111,8 @@ impl Sealer {
         open(self.cached()).or_else(|| open(self.keyring()))
     }
 
-    /// Opens only what the current key has sealed: for input from clients, who may have a former key.
+    /// Like [`Self::open`], but tries only the current key. Use this for input from clients, who may know a
+    /// retired key.
     pub fn open_current(&self, context: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
         let (nonce, body) = sealed.split_at_checked(NONCE_LEN)?;
         self.open_detached(context, nonce, body.to_vec())

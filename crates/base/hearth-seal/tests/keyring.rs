@@ -1,4 +1,4 @@
-//! A running process keeps every key that it has seen, and no process guesses at a key file.
+//! Tests that a running process never forgets a key, and that malformed key files are rejected.
 
 use hearth_seal::{Keyring, Sealer};
 

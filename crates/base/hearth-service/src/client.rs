@@ -16,16 +16,19 @@ use crate::preface::Confirmed;
 use crate::socket::Stream;
 use crate::tls::{Identity, peer_identity, server_name};
 
-/// How a channel behaves.
+/// Timeouts and peer verification for a channel.
 #[derive(Clone, Debug)]
 pub struct ChannelOptions {
-    /// Longest time to make a connection, TLS included.
+    /// Time limit for connecting, including the TLS handshake.
     pub connect_timeout: Duration,
-    /// Longest time for one call, unless it sets its own. `None` for channels that carry long streams.
+    /// Time limit for a call that does not set its own. Use `None` for channels that carry long-lived
+    /// streams.
     pub timeout: Option<Duration>,
-    /// How often an idle connection is probed; a peer that does not answer for as long again is dropped.
+    /// The interval between keep-alive pings, and also how long to wait for a reply before closing the
+    /// connection.
     pub keep_alive: Duration,
-    /// The identity path that the server must have, for example `service/chainfire`; any of our CA when `None`.
+    /// The identity path that the server must have, for example `service/chainfire`. With `None`, any
+    /// certificate from the cluster's CA is accepted.
     pub expect: Option<&'static str>,
 }
 
@@ -45,7 +48,7 @@ impl Default for ChannelOptions {
 #[error("`{0}` is not an address of the form host:port")]
 pub struct AddressError(String);
 
-/// What stops a connection from being made.
+/// An error in establishing a connection.
 #[derive(Debug, thiserror::Error)]
 enum ConnectError {
     #[error("the address has no host or port")]
@@ -56,8 +59,9 @@ enum ConnectError {
     Identity { found: String, expected: &'static str },
 }
 
-/// Whether a failed call never reached the server's handler, so that retrying it is always safe: no connection could be
-/// made, or the connection was closing and accepted no more calls, as during a graceful shutdown.
+/// Returns whether a failed call never reached the server's handler, which makes it always safe to retry.
+/// That is the case if connecting failed, or if the connection was closing and accepted no more calls, as
+/// during a graceful shutdown.
 #[must_use]
 pub fn never_sent(status: &tonic::Status) -> bool {
     let mut source = std::error::Error::source(status);
@@ -73,7 +77,8 @@ pub fn never_sent(status: &tonic::Status) -> bool {
     false
 }
 
-/// RFC 9113, section 8.7: the stream was refused, or came after the last one that a graceful GOAWAY names.
+/// Returns whether the server guarantees that it did not process the stream: it refused the stream, or the
+/// stream came after the last one named in a graceful GOAWAY (RFC 9113, section 8.7).
 fn is_unprocessed(error: &h2::Error) -> bool {
     let reason = if error.is_go_away() {
         h2::Reason::NO_ERROR
@@ -83,11 +88,11 @@ fn is_unprocessed(error: &h2::Error) -> bool {
     error.is_remote() && error.reason() == Some(reason)
 }
 
-/// A channel to `endpoint` (`host:port`). It connects when first used and again after it broke; calls fail meanwhile
-/// with `Unavailable`. Without an identity it speaks plain text.
+/// Creates a channel to `endpoint` (`host:port`). The channel connects on first use and reconnects after a
+/// failure; while it is disconnected, calls fail with `Unavailable`. Without an identity, it uses plaintext.
 ///
 /// # Errors
-/// [`AddressError`] when `endpoint` is not `host:port`.
+/// Returns [`AddressError`] if `endpoint` is not `host:port`.
 pub fn channel(
     endpoint: &str,
     identity: Option<&Identity>,
@@ -97,10 +102,7 @@ pub fn channel(
     open(endpoint, security, options)
 }
 
-/// The same for a server outside Hearth's PKI.
-///
-/// # Errors
-/// As [`channel`].
+/// Like [`channel`], but for a server outside Hearth's PKI.
 pub fn external_channel(
     endpoint: &str,
     tls: Option<&ExternalTls>,
@@ -133,12 +135,13 @@ fn open(endpoint: &str, security: Security, options: &ChannelOptions) -> Result<
     }))
 }
 
-/// Makes the connections of a channel.
+/// Establishes the connections of a channel.
 #[derive(Clone, Debug)]
 struct Connector {
     security: Security,
     expect: Option<&'static str>,
-    /// Applied here because tonic does not report its own connect timeout as a connect error, which [`never_sent`] looks for.
+    /// The connect timeout. It is applied here because tonic does not report its own connect timeout as a
+    /// connect error, which [`never_sent`] relies on.
     timeout: Duration,
 }
 

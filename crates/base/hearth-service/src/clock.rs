@@ -1,11 +1,11 @@
-//! The wall clock, its RFC 3339 form, and timers that are aligned to it.
+//! Wall-clock time, RFC 3339 formatting, and timers aligned to the wall clock.
 
 use std::time::{Duration, SystemTime};
 
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-/// The time since the Unix epoch; zero if the clock is set earlier.
+/// Returns the time since the Unix epoch, or zero if the clock is set before the epoch.
 #[must_use]
 pub fn since_epoch() -> Duration {
     SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()
@@ -25,20 +25,21 @@ pub fn now_s() -> u64 {
 
 /// Sleeps until the wall clock's next multiple of `period`, and never longer than `period`.
 ///
-/// For periodic work, which then shares one wake-up with the process's other periodic work. The sleep can be arbitrarily short,
-/// so it is no back-off.
+/// This lets all periodic work in a process share one wake-up. The sleep can be arbitrarily short, so do not
+/// use it as a backoff.
 pub fn next_tick(period: Duration) -> tokio::time::Sleep {
     tokio::time::sleep(until_tick(since_epoch(), period))
 }
 
-/// The time from `now` to the next multiple of `period`.
+/// Returns the time from `now` to the next multiple of `period`.
 #[must_use]
 pub fn until_tick(now: Duration, period: Duration) -> Duration {
     let past = now.as_nanos().checked_rem(period.as_nanos()).unwrap_or(0);
     period.saturating_sub(Duration::from_nanos(u64::try_from(past).unwrap_or(0)))
 }
 
-/// Formats a time since the Unix epoch in UTC. `None` after the year 9999, which RFC 3339 cannot express.
+/// Formats a time since the Unix epoch in UTC. Returns `None` after the year 9999, which RFC 3339 cannot
+/// express.
 #[must_use]
 pub fn rfc3339(since_epoch: Duration) -> Option<String> {
     let time = OffsetDateTime::UNIX_EPOCH.checked_add(since_epoch.try_into().ok()?)?;

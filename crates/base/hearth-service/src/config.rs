@@ -42,27 +42,21 @@ pub struct TlsConfig {
     pub ca: PathBuf,
     /// The process's certificate chain, leaf first.
     pub cert: PathBuf,
-    /// Its private key (PKCS#8).
+    /// The private key of `cert` (PKCS#8).
     pub key: PathBuf,
 }
 
-/// Why a configuration file could not be used.
+/// An error in loading a configuration file.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// The file cannot be read.
     #[error(
         "cannot read the configuration file `{path}`; check that it exists and that this user may read it"
     )]
-    Read {
-        /// The file.
-        path: PathBuf,
-        /// What the system said.
-        source: std::io::Error,
-    },
-    /// The file is not what the service expects.
+    Read { path: PathBuf, source: std::io::Error },
+    /// The file is not valid TOML, or does not match the service's configuration type.
     #[error("the configuration file `{path}` is not valid: {message}")]
     Parse {
-        /// The file.
         path: PathBuf,
         /// Line, column and reason.
         message: String,
@@ -80,10 +74,11 @@ const fn default_grace_s() -> u64 {
     10
 }
 
-/// Reads a configuration file. Unknown keys are refused where the type says `deny_unknown_fields`, as all of ours do.
+/// Reads a configuration file. Unknown keys are rejected if `T` uses `deny_unknown_fields`, as all of
+/// Hearth's configuration types do.
 ///
 /// # Errors
-/// [`ConfigError`] when the file cannot be read, has a newer version or does not fit `T`.
+/// Fails if the file cannot be read, has a newer format version, or does not match `T`.
 pub fn load<T: DeserializeOwned>(path: &Path) -> Result<T, ConfigError> {
     let text = std::fs::read_to_string(path).map_err(|source| ConfigError::Read {
         path: path.to_owned(),

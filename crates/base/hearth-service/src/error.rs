@@ -1,4 +1,5 @@
-//! What callers see of a failure, and the only place where an [`ErrorKind`] becomes a gRPC or an HTTP status.
+//! The error type returned to API callers. This is the only place that maps an [`ErrorKind`] to a gRPC or
+//! HTTP status.
 
 use std::error::Error;
 use std::fmt;
@@ -10,13 +11,11 @@ pub use hearth_types::{ErrorKind, ErrorReason};
 use http::StatusCode;
 use serde::{Deserialize, Serialize};
 
-/// A failure on its way to a caller: what happened and what to do, apart from the internal cause, which is logged and
-/// never sent.
+/// An error to return to a caller. The message and hint are sent; the internal cause is only logged.
 #[derive(Clone, Debug)]
 pub struct ApiError {
-    /// What kind of failure.
     pub kind: ErrorKind,
-    /// Set where callers must tell this failure from others of its kind.
+    /// A more specific code, set if callers must distinguish this error from others of the same kind.
     pub reason: Option<ErrorReason>,
     /// What happened and why, as a lower-case sentence fragment with user input in backticks.
     pub message: String,
@@ -26,19 +25,17 @@ pub struct ApiError {
     pub source: Option<Arc<dyn Error + Send + Sync>>,
 }
 
-/// The JSON body of an error answer: `{"error": {...}}`.
+/// The JSON body of an error response: `{"error": {...}}`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ErrorBody {
-    /// The failure.
     pub error: ErrorDetail,
 }
 
-/// The inside of [`ErrorBody`].
+/// The `error` object in an [`ErrorBody`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ErrorDetail {
-    /// What kind of failure.
     pub kind: ErrorKind,
-    /// An [`ErrorReason`], or else the kind again. Earlier releases send none.
+    /// An [`ErrorReason`] if the error has one, and otherwise the kind. Earlier releases omit this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
     /// What happened and why.
@@ -46,13 +43,12 @@ pub struct ErrorDetail {
     /// What to do next.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
-    /// The request, as it stands in the server's log.
+    /// The id under which the request appears in the server's log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request_id: Option<String>,
 }
 
 impl ApiError {
-    /// A failure of a kind with its message.
     #[must_use]
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
         Self {
@@ -64,14 +60,14 @@ impl ApiError {
         }
     }
 
-    /// Adds the code by which programs recognise this failure.
+    /// Sets the machine-readable code by which clients recognize this error.
     #[must_use]
     pub const fn reason(mut self, reason: ErrorReason) -> Self {
         self.reason = Some(reason);
         self
     }
 
-    /// What the caller sees.
+    /// Returns the JSON body that is sent to the caller.
     pub(crate) fn body(&self, request_id: Option<&str>) -> ErrorBody {
         let reason = self.reason.map_or(self.kind.as_str(), ErrorReason::as_str);
         ErrorBody {
@@ -85,7 +81,7 @@ impl ApiError {
         }
     }
 
-    /// Adds what to do next.
+    /// Adds a hint about what to do next.
     #[must_use]
     pub fn hint(mut self, hint: impl Into<String>) -> Self {
         self.hint = Some(hint.into());
@@ -99,7 +95,7 @@ impl ApiError {
         self
     }
 
-    /// A defect or a failing part of ours: the caller sees `doing` only, the log sees the cause.
+    /// Creates an error for a bug or an internal failure. The caller sees only `doing`; the cause is logged.
     #[must_use]
     pub fn internal(doing: &str, source: impl Error + Send + Sync + 'static) -> Self {
         Self::new(ErrorKind::Internal, format!("{doing} failed inside the server"))
@@ -123,7 +119,7 @@ impl Error for ApiError {
     }
 }
 
-/// The HTTP status of a kind.
+/// Returns the HTTP status for an error kind.
 #[must_use]
 pub const fn http_status(kind: ErrorKind) -> StatusCode {
     match kind {
@@ -141,7 +137,7 @@ pub const fn http_status(kind: ErrorKind) -> StatusCode {
     }
 }
 
-/// The gRPC code of a kind.
+/// Returns the gRPC code for an error kind.
 #[must_use]
 pub const fn grpc_code(kind: ErrorKind) -> tonic::Code {
     match kind {
@@ -168,7 +164,7 @@ impl From<ApiError> for tonic::Status {
 }
 
 impl IntoResponse for ApiError {
-    /// The answer without its request id; [`crate::server::serve`] adds that and logs the cause.
+    /// Builds the response without a request id. [`crate::server::serve`] adds the id and logs the cause.
     fn into_response(self) -> Response {
         let body = self.body(None);
         let mut response = (http_status(self.kind), Json(body)).into_response();

@@ -23,18 +23,16 @@ use crate::tls::RECHECK;
 /// A certificate chain, leaf first, and its private key, as PEM files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyPairFiles {
-    /// The chain.
     pub cert: PathBuf,
-    /// The key.
     pub key: PathBuf,
 }
 
-/// What one side of a connection presents and trusts.
+/// The certificate that one side of a connection presents, and the peers that it trusts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TlsSettings {
-    /// The own certificate. A server without one uses a temporary self-signed certificate.
+    /// This side's certificate. A server without one uses a temporary self-signed certificate.
     pub key_pair: Option<KeyPairFiles>,
-    /// The CAs that the other side must be signed by. Without it, the other side is not verified.
+    /// The CAs that the peer's certificate must chain to. If unset, the peer is not verified.
     pub ca: Option<PathBuf>,
     /// A revocation list, PEM or DER.
     pub crl: Option<PathBuf>,
@@ -51,24 +49,17 @@ pub struct TlsSettings {
 /// A version of TLS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TlsVersion {
-    /// TLS 1.2.
     V1_2,
-    /// TLS 1.3.
     V1_3,
 }
 
-/// Why TLS cannot be set up.
+/// An error in setting up TLS.
 #[derive(Debug, thiserror::Error)]
 pub enum ExternalTlsError {
     /// A file is missing or unusable.
     #[error("cannot use `{path}`: {reason}")]
-    File {
-        /// The file.
-        path: PathBuf,
-        /// What is wrong with it.
-        reason: String,
-    },
-    /// The settings leave nothing to negotiate, for example.
+    File { path: PathBuf, reason: String },
+    /// rustls rejected the settings, for example because they leave no usable cipher suite.
     #[error("cannot set up TLS")]
     Setup(#[from] rustls::Error),
 }
@@ -93,27 +84,26 @@ struct Loaded {
 }
 
 impl ExternalTls {
-    /// Reads the files.
-    ///
-    /// # Errors
-    /// [`ExternalTlsError`] naming the file at fault.
+    /// Loads the files named in `settings`.
     pub fn load(settings: TlsSettings) -> Result<Self, ExternalTlsError> {
         let loaded = Mutex::new(settings.load()?);
         Ok(Self(Arc::new((settings, loaded))))
     }
 
-    /// The configuration for accepting one connection.
+    /// Returns the current configuration for accepting a connection.
     #[must_use]
     pub fn server_config(&self) -> Arc<ServerConfig> {
         self.current().server.clone()
     }
 
-    /// The configuration for making one connection.
+    /// Returns the current configuration for opening a connection.
     #[must_use]
     pub fn client_config(&self) -> Arc<ClientConfig> {
         self.current().client.clone()
     }
 
+    /// Returns the configurations, reloading them first if any file has changed. The files are checked at
+    /// most once per [`RECHECK`].
     fn current(&self) -> std::sync::MutexGuard<'_, Loaded> {
         let (settings, loaded) = &*self.0;
         let mut loaded = loaded.lock().unwrap_or_else(PoisonError::into_inner);
@@ -125,7 +115,7 @@ impl ExternalTls {
                         tracing::info!("reloaded the TLS files");
                         *loaded = new;
                     }
-                    // They may be half replaced; the next check tries again.
+                    // The files may be only partly replaced. The next check tries again.
                     Err(error) => tracing::warn!(%error, "keeping the old certificate"),
                 }
             }
@@ -134,7 +124,7 @@ impl ExternalTls {
     }
 }
 
-/// Whether a cipher suite, named as IANA or Go does, is implemented.
+/// Returns whether a cipher suite is supported, given its IANA or Go name.
 #[must_use]
 pub fn supports_cipher_suite(name: &str) -> bool {
     let suites = rustls::crypto::aws_lc_rs::DEFAULT_CIPHER_SUITES;
@@ -147,7 +137,7 @@ fn is_named(suite: rustls::SupportedCipherSuite, name: &str) -> bool {
         .as_str()
         .unwrap_or_default()
         .replace("TLS13_", "TLS_");
-    // Go also names the ChaCha20 suites without their hash.
+    // Go also accepts the names of the ChaCha20 suites without the hash suffix.
     own == name || (name.ends_with("POLY1305") && own.starts_with(name))
 }
 
@@ -208,7 +198,7 @@ impl TlsSettings {
     }
 }
 
-/// The file's bytes, without the byte order mark that some editors add.
+/// Reads a file, removing the byte order mark that some editors add.
 fn read(path: &Path) -> Result<Vec<u8>, ExternalTlsError> {
     let bytes = std::fs::read(path).map_err(|error| unusable(path, error))?;
     Ok(bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&bytes).to_vec())
@@ -235,7 +225,8 @@ fn read_key_pair(files: &KeyPairFiles, provider: &CryptoProvider) -> Result<Cert
         let reason = "the key must be RSA of at least 2048 bits, ECDSA (P-256, P-384, P-521) or Ed25519";
         unusable(&files.key, reason)
     })?;
-    // Compared here, because rustls cannot parse a version 1 certificate.
+    // Check here that the key matches the certificate, because rustls cannot parse X.509 version 1
+    // certificates.
     let (_, leaf) = X509Certificate::from_der(&certs[0]).map_err(|error| unusable(&files.cert, error))?;
     if key
         .public_key()
@@ -262,7 +253,8 @@ fn self_signed(provider: &CryptoProvider) -> Result<CertifiedKey, rustls::Error>
     CertifiedKey::from_der(vec![made.cert.der().clone()], key, provider)
 }
 
-/// The serial numbers in a revocation list. As in etcd, the file is trusted: its signature and dates are not checked.
+/// Returns the serial numbers in a revocation list. As in etcd, the file is trusted: its signature and dates
+/// are not checked.
 fn read_revoked(path: &Path) -> Result<Vec<Vec<u8>>, ExternalTlsError> {
     let bytes = read(path)?;
     let mut lists: Vec<_> = CertificateRevocationListDer::pem_slice_iter(&bytes)

@@ -1,34 +1,40 @@
-//! Named points at which a test ends this process, or cuts it off, as a crash would.
+//! Named points at which a test can simulate a crash.
 //!
-//! Code says `fail_points.reach("create.written").await` between two steps that a crash may fall between. Nothing
-//! happens there, unless a test has armed the point. In a process, by a file of that name in `DATA/fail-points`: it is
-//! removed, and the process ends at once. In a test's own process, by [`FailPoints::arm`]: whoever reaches the point
-//! stands there for ever, until the test drops the whole runtime. Release builds know none of it: [`FailPoints::below`]
-//! is empty there.
+//! Code calls `fail_points.reach("create.written").await` between two steps that a crash could separate. The
+//! call does nothing unless a test has armed the point, in one of two ways:
+//!
+//! - For a separate process, the test creates a file with the point's name in `DATA/fail-points`. On reaching
+//!   the point, the process removes the file and aborts. Release builds ignore these files; see
+//!   [`FailPoints::below`].
+//! - Within its own process, the test calls [`FailPoints::arm`]. The task that reaches the point then hangs
+//!   until the test drops the runtime.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::sync::oneshot;
 
-/// The points of one process. Clones share them.
+/// The fail points of one process. Clones share their state.
 #[derive(Clone, Debug, Default)]
 pub struct FailPoints(Option<Arc<Kind>>);
 
 #[derive(Debug)]
 enum Kind {
+    /// Points are armed by files in this directory.
     Folder(PathBuf),
+    /// The armed points, each with the sender that notifies the test.
     Here(Mutex<Vec<(String, oneshot::Sender<()>)>>),
 }
 
 impl FailPoints {
-    /// No point ever does anything.
+    /// Returns fail points that can never be armed.
     #[must_use]
     pub const fn none() -> Self {
         Self(None)
     }
 
-    /// Points that are armed by files in `DATA/fail-points`, if that folder is there now and this is a debug build.
+    /// Returns fail points that are armed by files in `DATA/fail-points`. They are disabled unless this is a
+    /// debug build and that directory already exists.
     #[must_use]
     pub fn below(data_dir: &Path) -> Self {
         let folder = data_dir.join("fail-points");
@@ -39,13 +45,13 @@ impl FailPoints {
         Self::none()
     }
 
-    /// Points that a test arms by [`Self::arm`].
+    /// Returns fail points that a test arms with [`Self::arm`].
     #[must_use]
     pub fn here() -> Self {
         Self(Some(Arc::new(Kind::Here(Mutex::default()))))
     }
 
-    /// Arms a point for whoever reaches it next. The receiver hears of it.
+    /// Arms a point for the next task that reaches it. The receiver is notified when that happens.
     #[must_use]
     pub fn arm(&self, point: &str) -> oneshot::Receiver<()> {
         let (reached, hears) = oneshot::channel();
@@ -56,7 +62,7 @@ impl FailPoints {
         hears
     }
 
-    /// Goes on, or not.
+    /// Returns at once unless `point` is armed. An armed point aborts the process or never returns.
     pub async fn reach(&self, point: &'static str) {
         match self.0.as_deref() {
             None => {}
@@ -77,7 +83,8 @@ impl FailPoints {
     }
 }
 
-/// Ends this process if a file says so. It is removed first: who starts again does not end here again.
+/// Aborts the process if the point's file exists. The file is removed first, so that the restarted process
+/// does not abort again.
 fn end_if_armed(folder: &Path, point: &str) {
     if std::fs::remove_file(folder.join(point)).is_ok() {
         tracing::error!(point, "ending this process, as a test wants");
@@ -99,7 +106,7 @@ mod tests {
         points.reach("b").await;
         assert!(hears.try_recv().is_err());
         let stands = tokio::time::timeout(Duration::from_millis(20), points.reach("a")).await;
-        assert!(stands.is_err(), "it went on");
+        assert!(stands.is_err(), "the armed point did not block");
         hears.try_recv().unwrap();
         points.reach("a").await;
     }

@@ -20,7 +20,7 @@ pub struct Format {
     version: u32,
 }
 
-/// Why stored data was refused without being parsed.
+/// A version check failed, so the stored data was not parsed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum VersionError {
     /// A newer build wrote the data.
@@ -55,16 +55,14 @@ impl From<VersionError> for io::Error {
 }
 
 impl Format {
-    /// `name` starts error messages, for example "the context file".
+    /// Creates a format. `name` begins its error messages, for example "the context file".
     #[must_use]
     pub const fn new(name: &'static str, version: u32) -> Self {
         Self { name, version }
     }
 
-    /// Checks a version that the caller has read. `location` is the data's path or key, and may be empty.
-    ///
-    /// # Errors
-    /// [`VersionError::Newer`].
+    /// Fails if `found` is newer than this build supports. `location` is the data's path or key, and may be
+    /// empty.
     pub fn check(self, location: impl Display, found: u64) -> Result<(), VersionError> {
         if found <= u64::from(self.version) {
             return Ok(());
@@ -76,10 +74,7 @@ impl Format {
         })
     }
 
-    /// Checks a marker that consists of a decimal number.
-    ///
-    /// # Errors
-    /// When the version is newer or not a number.
+    /// Checks a marker that consists of a decimal number. Fails if the version is newer or not a number.
     pub fn check_text(self, location: impl Display, marker: &[u8]) -> Result<(), VersionError> {
         let text = String::from_utf8_lossy(marker);
         let text = text.trim_start_matches('\u{feff}').trim();
@@ -89,10 +84,8 @@ impl Format {
         }
     }
 
-    /// Checks the [`MARKER_FILE`] of a directory. Neither has to exist.
-    ///
-    /// # Errors
-    /// When the version is newer or cannot be read.
+    /// Checks the [`MARKER_FILE`] of a directory. Fails if the version is newer or cannot be read; a missing
+    /// directory or marker passes.
     pub fn check_directory(self, directory: &Path) -> Result<(), VersionError> {
         match std::fs::read(directory.join(MARKER_FILE)) {
             Ok(marker) => self.check_text(directory.display(), &marker),
@@ -108,10 +101,8 @@ impl Format {
         }
     }
 
-    /// Checks the top-level `field` of a JSON object. Anything but an object passes: the caller's parser reports it.
-    ///
-    /// # Errors
-    /// When the version is newer or not a number.
+    /// Checks the top-level `field` of a JSON object. Fails if the version is newer or not a number. Input
+    /// that is not an object passes, and is left for the caller's parser to report.
     pub fn check_json(self, location: impl Display, field: &str, json: &[u8]) -> Result<(), VersionError> {
         if let Some(found) = leading_version(field, json) {
             return self.check(location, found);
@@ -123,10 +114,8 @@ impl Format {
         }
     }
 
-    /// Checks the top-level key `version` of a TOML file. Invalid TOML passes: the caller's parser reports it.
-    ///
-    /// # Errors
-    /// When the version is newer or not a number.
+    /// Checks the top-level key `version` of a TOML file. Fails if the version is newer or not a number.
+    /// Invalid TOML passes, and is left for the caller's parser to report.
     pub fn check_toml(self, path: &Path, text: &str) -> Result<(), VersionError> {
         let Some(marker) = toml_version(text) else {
             return Ok(());
@@ -155,14 +144,11 @@ impl Format {
     }
 }
 
-/// Parses a TOML file that has passed [`Format::check_toml`]. `T` does not see the key `version`.
-///
-/// # Errors
-/// When the text does not fit `T`.
+/// Parses a TOML file that has passed [`Format::check_toml`], hiding the key `version` from `T`.
 pub fn parse_toml<T: DeserializeOwned>(text: &str) -> Result<T, toml::de::Error> {
     let mut text = text.to_owned();
     if let Some(marker) = toml_version(&text) {
-        // Only the line's content goes, so that errors keep their line numbers.
+        // Blank the line instead of removing it, so that errors keep their line numbers.
         let value = marker.span();
         let line = text.get(..value.start).and_then(|before| before.rfind('\n'));
         text.replace_range(line.map_or(0, |at| at + 1)..value.end, "");
@@ -178,7 +164,8 @@ fn toml_version(text: &str) -> Option<toml::Spanned<toml::Value>> {
     toml::from_str::<Marker>(text).ok()?.version
 }
 
-/// The version of a record that begins with it, as ours do. This saves parsing every record twice.
+/// Fast path for records that begin with their version field, as Hearth's do. It avoids parsing every record
+/// twice.
 fn leading_version(field: &str, json: &[u8]) -> Option<u64> {
     let rest = json.strip_prefix(b"{\"")?.strip_prefix(field.as_bytes())?;
     let digits = rest

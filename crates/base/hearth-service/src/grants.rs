@@ -1,7 +1,7 @@
 //! Revocation of users' client certificates at servers that do not read the policy.
 //!
-//! Such a certificate names its grant, the credential and permissions that it was issued under, in the DNS name
-//! `ID.grant.invalid`. Aegis lists the grants that no longer hold in a file beside the CA certificate, one on each line.
+//! Each such certificate names its grant (the credential and permissions that it was issued under) in the DNS
+//! name `ID.grant.invalid`. Aegis lists revoked grants in a file next to the CA certificate, one per line.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -14,18 +14,19 @@ use crate::os::MetadataExt;
 
 const SUFFIX: &str = ".grant.invalid";
 
-/// The DNS name by which a certificate names its grant.
+/// Returns the DNS name that identifies `grant` in a certificate.
 #[must_use]
 pub fn dns_name(grant: &str) -> String {
     format!("{grant}{SUFFIX}")
 }
 
-/// The file of revoked grants that goes with a CA certificate.
+/// Returns the path of the list of revoked grants, next to the CA certificate `ca`.
 #[must_use]
 pub fn revoked_file(ca: &Path) -> PathBuf {
     ca.with_file_name("revoked-grants")
 }
 
+/// Returns the grant that a certificate names, if any.
 pub(crate) fn of(names: &PeerNames) -> Option<&str> {
     names.dns.iter().find_map(|name| name.strip_suffix(SUFFIX))
 }
@@ -33,12 +34,13 @@ pub(crate) fn of(names: &PeerNames) -> Option<&str> {
 /// The inode, length and modification time of the file.
 type Version = (u64, u64, SystemTime);
 
-/// The file's contents, read again when it changes.
+/// A cache of the revoked grants, reloaded when the file changes.
 #[derive(Debug, Default)]
 pub(crate) struct RevokedGrants(Mutex<(Option<Version>, BTreeSet<String>)>);
 
 impl RevokedGrants {
-    /// A file that exists and cannot be read revokes every grant.
+    /// Returns whether `grant` is revoked. Fails closed: if the file exists but cannot be read, every grant
+    /// counts as revoked.
     pub(crate) fn contains(&self, ca: &Path, grant: &str) -> bool {
         self.look_up(&revoked_file(ca), grant)
             .unwrap_or_else(|error| error.kind() != io::ErrorKind::NotFound)

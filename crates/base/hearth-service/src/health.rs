@@ -13,20 +13,20 @@ use tonic_health::server::{HealthReporter, HealthService};
 
 use crate::tasks::{Kind, Tasks};
 
-/// Whether the server can do its work now, and its metrics. Clones share the state.
+/// A server's readiness and metrics. Clones share the state.
 #[derive(Clone, Debug)]
 pub struct Health(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
     service: String,
-    /// `None` when ready, else why not.
+    /// The reason why the server is not ready, or `None` if it is ready.
     not_ready: Mutex<Option<String>>,
     registry: Mutex<Registry>,
 }
 
 impl Health {
-    /// A server that is alive and not ready yet.
+    /// Creates the state of a server that is starting and not ready yet.
     #[must_use]
     pub fn new(service: &str) -> Self {
         Self(Arc::new(Shared {
@@ -36,17 +36,17 @@ impl Health {
         }))
     }
 
-    /// From now on the server can do its work.
+    /// Marks the server as ready.
     pub fn ready(&self) {
         *self.0.not_ready.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
 
-    /// From now on it cannot, for this reason.
+    /// Marks the server as not ready.
     pub fn not_ready(&self, why: impl Into<String>) {
         *self.0.not_ready.lock().unwrap_or_else(PoisonError::into_inner) = Some(why.into());
     }
 
-    /// Why it is not ready, if it is not.
+    /// Returns the reason why the server is not ready, or `None` if it is ready.
     #[must_use]
     pub fn reason(&self) -> Option<String> {
         self.0
@@ -61,18 +61,18 @@ impl Health {
         add(&mut self.0.registry.lock().unwrap_or_else(PoisonError::into_inner));
     }
 
-    /// The metrics in the OpenMetrics text format.
+    /// Returns the metrics in the OpenMetrics text format.
     #[must_use]
     pub fn metrics(&self) -> String {
         let mut text = String::new();
         let registry = self.0.registry.lock().unwrap_or_else(PoisonError::into_inner);
-        // Writing to a String cannot fail; a collector that does leaves a short answer behind.
+        // Writing to a `String` cannot fail. If a collector fails, the output is only truncated.
         let _ = prometheus_client::encoding::text::encode(&mut text, &registry);
         text
     }
 }
 
-/// `/livez` (the process answers), `/readyz` and `/health` (it can do its work; 503 with the reason otherwise),
+/// Serves `/livez` (liveness), `/readyz` and `/health` (readiness; 503 with the reason if not ready),
 /// `/metrics` (OpenMetrics text) and `/version` (JSON).
 pub fn router(health: Health) -> Router {
     Router::new()
@@ -84,16 +84,16 @@ pub fn router(health: Health) -> Router {
         .with_state(health)
 }
 
-/// `/metrics` alone, for a server whose other probes are its own.
+/// Serves only `/metrics`, for a server that implements the other probes itself.
 pub fn metrics_router(health: Health) -> Router {
     Router::new().route("/metrics", get(metrics)).with_state(health)
 }
 
-/// The header in which the API proxy's `/readyz` lists, separated by commas, the services that are not ready, and
-/// `quorum` if Chainfire has none.
+/// The response header of the API proxy's `/readyz`. It holds a comma-separated list of the services that are
+/// not ready, plus `quorum` if Chainfire has no quorum.
 pub const WAITING_FOR: &str = "hearth-waiting-for";
 
-/// Where a store tells the monitor how many milliseconds its disk takes for a sync.
+/// The endpoint at which a storage process reports its disk's sync latency, in milliseconds, to the monitor.
 pub const SYNC_LATENCY_PATH: &str = "/internal/sync-latency";
 
 /// Serves [`SYNC_LATENCY_PATH`].
@@ -106,8 +106,9 @@ pub fn sync_latency_router(
     )
 }
 
-/// `grpc.health.v1.Health` for the whole server (the empty name) and for `service`: SERVING until the group stops. Watchers
-/// then get NOT_SERVING, and their streams end so that they do not delay the shutdown.
+/// Returns the `grpc.health.v1.Health` service, for the whole server (the empty name) and for `service`. It
+/// reports SERVING until the task group stops. Watchers then get NOT_SERVING, and their streams end so that
+/// they do not delay shutdown.
 #[crate::boxed]
 pub async fn grpc(service: &'static str, tasks: &Tasks) -> HealthServer<HealthService> {
     let names = ["", service];
@@ -120,6 +121,8 @@ pub async fn grpc(service: &'static str, tasks: &Tasks) -> HealthServer<HealthSe
     tasks.spawn("grpc health", Kind::Background, async move {
         stop.stopping().await;
         for name in names {
+            // Notify the watchers, end their streams by clearing the status, and then restore it for later
+            // checks.
             reporter.set_service_status(name, ServingStatus::NotServing).await;
             reporter.clear_service_status(name).await;
             reporter.set_service_status(name, ServingStatus::NotServing).await;

@@ -1,9 +1,11 @@
-//! Keeps a restored cluster and its original apart.
+//! Prevents a restored cluster and its original from connecting to each other.
 //!
-//! They have the same CA, so that users' clients keep working. Each restore therefore draws an [`Incarnation`], which the
-//! certificates of its processes carry as the DNS name `ID.incarnation.DOMAIN`; a cluster that was never restored has none.
-//! Every [`crate::tls::Identity`] refuses a peer of another incarnation in the handshake, as a client and as a server. So it is
-//! enough that one of the two clusters runs a build with this check.
+//! Both have the same CA, so that users' clients keep working. Each restore therefore generates a random
+//! [`Incarnation`], which the certificates of its processes carry as the DNS name `ID.incarnation.DOMAIN`. A
+//! cluster that was never restored has no incarnation.
+//!
+//! Every [`crate::tls::Identity`] rejects a peer from another incarnation during the handshake, both as a
+//! client and as a server. It is therefore enough if one of the two clusters runs a build with this check.
 
 use std::fmt;
 use std::sync::Arc;
@@ -19,7 +21,8 @@ use crate::tls::peer_identity;
 const LABEL: &str = ".incarnation.";
 const RESTORE_PREFIX: &str = "restore-";
 const DRILL_PREFIX: &str = "drill-";
-/// The identities of a cluster's own processes and operators. Certificates that were issued to users stay valid.
+/// Identity prefixes of the cluster's own processes and operators. Only these are checked, so users'
+/// certificates stay valid after a restore.
 const INTERNAL_IDENTITIES: [&str; 3] = ["service/", "node/", "operator/"];
 
 /// Identifies one restore of a cluster.
@@ -27,14 +30,14 @@ const INTERNAL_IDENTITIES: [&str; 3] = ["service/", "node/", "operator/"];
 pub struct Incarnation(String);
 
 impl Incarnation {
-    /// The incarnation with the random number `id`.
+    /// Creates an incarnation from a random `id`.
     #[must_use]
     pub fn new(id: u64, is_drill: bool) -> Self {
         let prefix = if is_drill { DRILL_PREFIX } else { RESTORE_PREFIX };
         Self(format!("{prefix}{id:016x}"))
     }
 
-    /// Reads its displayed form.
+    /// Parses the `Display` form.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let id = text
@@ -43,7 +46,7 @@ impl Incarnation {
         (id.len() == 16 && id.bytes().all(|byte| byte.is_ascii_hexdigit())).then(|| Self(text.to_owned()))
     }
 
-    /// The incarnation in a certificate's names.
+    /// Extracts the incarnation from a certificate's names.
     #[must_use]
     pub fn of(names: &PeerNames) -> Option<Self> {
         names
@@ -52,13 +55,13 @@ impl Incarnation {
             .find_map(|name| Self::parse(name.split_once(LABEL)?.0))
     }
 
-    /// Its DNS name in certificates.
+    /// Returns the DNS name that identifies this incarnation in certificates.
     #[must_use]
     pub fn dns_name(&self, domain: &str) -> String {
         format!("{self}{LABEL}{domain}")
     }
 
-    /// Whether the restore is a drill, which must change nothing outside its own machines.
+    /// Returns whether the restore is a drill, which must change nothing outside its own machines.
     #[must_use]
     pub fn is_drill(&self) -> bool {
         self.0.starts_with(DRILL_PREFIX)
@@ -71,7 +74,7 @@ impl fmt::Display for Incarnation {
     }
 }
 
-/// Adds the check of the incarnation to a certificate verifier.
+/// A certificate verifier that wraps `V` and also rejects internal peers from another incarnation.
 #[derive(Debug)]
 pub(crate) struct SameIncarnation<V: ?Sized> {
     own: Option<Incarnation>,

@@ -1,19 +1,22 @@
-//! The frame that every Hearth server stands in: configuration files, logging, supervised tasks and ordered shutdown,
-//! TLS identities, the HTTP and gRPC listener, channels to other servers, the client under our REST interfaces' typed ones, and the one place
-//! that turns errors into statuses.
+//! The framework shared by all Hearth servers: configuration files, logging, supervised tasks with ordered
+//! shutdown, TLS identities, the HTTP and gRPC listener, channels to other servers, the base REST client, and
+//! the mapping from errors to statuses.
 //!
-//! What it does not know: any service's API, storage, or rights. It carries who the peer is ([`tls::PeerIdentity`]);
-//! what that peer may do is the service's business.
+//! This crate knows nothing about any service's API, storage or permissions. It authenticates the peer
+//! ([`tls::PeerIdentity`]) and leaves authorization to the service.
 //!
-//! Entry points: [`config::load`], [`telemetry::init`], [`tasks::Tasks`], [`tls::Identity`], [`server::serve`],
-//! [`client::channel`], [`rest::RestClient`], [`error::ApiError`], [`health::router`], [`pki::Authority`],
-//! [`format::Format`].
+//! Entry points: [`config::load`], [`telemetry::init`], [`tasks::Tasks`], [`tls::Identity`],
+//! [`server::serve`], [`client::channel`], [`rest::RestClient`], [`error::ApiError`], [`health::router`],
+//! [`pki::Authority`], [`format::Format`].
 //!
-//! Invariants: no task runs without a name and a kind; no connection is accepted beyond a named limit; a request that
-//! came over TLS with a client certificate carries its verified `PeerIdentity` and [`machines::PeerNames`], one that came
-//! in plain text carries [`tls::Plaintext`], and nothing but this crate puts them there; nobody is served whose machine
-//! was removed; no connection joins two [`incarnation`]s of a cluster.
-//! A server outside Hearth's PKI ([`external_tls`]) gets [`server::ExternalClient`] instead.
+//! Invariants:
+//! - every task has a name and a kind;
+//! - the number of accepted connections is bounded by a named limit;
+//! - a TLS request with a client certificate carries its verified `PeerIdentity` and [`machines::PeerNames`],
+//!   a plaintext request carries [`tls::Plaintext`], and only this crate sets these extensions;
+//! - on a server outside Hearth's PKI ([`external_tls`]), requests carry [`server::ExternalClient`] instead;
+//! - peers on a removed machine are never served;
+//! - no connection links two [`incarnation`]s of a cluster.
 
 pub mod client;
 pub mod clock;
@@ -46,12 +49,13 @@ pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 static PRODUCT_VERSION: std::sync::OnceLock<&str> = std::sync::OnceLock::new();
 
-/// Sets [`version`] at a program's start. Only the programs have it compiled in, so a new commit rebuilds no library.
+/// Sets [`version`] at program startup. Only the binaries have the version compiled in, so that a new commit
+/// does not rebuild any library.
 pub fn set_version(version: &'static str) {
     PRODUCT_VERSION.get_or_init(|| version);
 }
 
-/// The version and commit of the running program.
+/// Returns the version and commit of the running program.
 #[must_use]
 pub fn version() -> &'static str {
     PRODUCT_VERSION.get().unwrap_or(&VERSION)

@@ -1,8 +1,9 @@
-//! Which machine a certificate was given to, and which machines were removed from the cluster.
+//! Identifies the machine that a certificate was issued to, and the machines that were removed from the
+//! cluster.
 //!
-//! Services of one kind share an identity on all machines (`service/aegis`). So that one machine can be shut out, its
-//! certificates also carry a DNS name of its own, `MACHINE.machine.DOMAIN`. Machines that were removed stand in a file
-//! beside the authority's certificate, a name on each line; who keeps the file up to date is not decided here.
+//! A service has the same identity on all machines (such as `service/aegis`). To allow rejecting a single
+//! machine, its certificates also carry the DNS name `MACHINE.machine.DOMAIN`. Removed machines are listed in
+//! a file next to the CA certificate, one per line. This module only reads that file.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -12,22 +13,21 @@ use rustls::pki_types::CertificateDer;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-/// Between the machine and the domain.
+/// Separates the machine name from the domain.
 const LABEL: &str = ".machine.";
-/// Name of the file, in the folder of the authority's certificate.
+/// The file that lists removed machines, in the directory of the CA certificate.
 const REFUSED_FILE: &str = "refused-machines";
 
-/// The DNS names and addresses in a peer's verified certificate. In the extensions of every request that came with one.
+/// The DNS names and IP addresses in a peer's verified certificate. The server adds this to the extensions of
+/// every request that has a client certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeerNames {
-    /// DNS names.
     pub dns: Vec<String>,
-    /// Addresses.
     pub ips: Vec<IpAddr>,
 }
 
 impl PeerNames {
-    /// What a certificate says. The caller must have verified it.
+    /// Extracts the subject alternative names of a certificate, which the caller must have verified.
     #[must_use]
     pub fn of(cert: &CertificateDer<'_>) -> Self {
         let mut names = Self::default();
@@ -47,7 +47,7 @@ impl PeerNames {
         names
     }
 
-    /// The machine that the certificate was given to; none in a cluster of one machine.
+    /// Returns the machine that the certificate was issued to, or `None` in a single-machine cluster.
     #[must_use]
     pub fn machine(&self) -> Option<&str> {
         self.dns
@@ -63,22 +63,20 @@ fn address(bytes: &[u8]) -> Option<IpAddr> {
         .ok()
 }
 
-/// The DNS name by which a certificate says its machine.
+/// Returns the DNS name that identifies `machine` in a certificate.
 #[must_use]
 pub fn dns_name(machine: &str, domain: &str) -> String {
     format!("{machine}{LABEL}{domain}")
 }
 
-/// The file of refused machines that goes with an authority's certificate.
+/// Returns the path of the list of refused machines, next to the CA certificate `ca`.
 #[must_use]
 pub fn refused_file(ca: &Path) -> PathBuf {
     ca.with_file_name(REFUSED_FILE)
 }
 
-/// The machines in that file; none when there is no file.
-///
-/// # Errors
-/// When it cannot be read.
+/// Reads the list of refused machines. A missing file counts as an empty list; any other read error is
+/// returned.
 pub fn refused(ca: &Path) -> std::io::Result<BTreeSet<String>> {
     match std::fs::read_to_string(refused_file(ca)) {
         Ok(text) => Ok(text.lines().map(str::trim).map(str::to_owned).collect()),

@@ -16,7 +16,7 @@ mod windows {
     use std::io::{self, Read, Seek, SeekFrom, Write};
     use std::process::Command;
 
-    /// A new file inherits its directory's access control list instead.
+    /// Ignores the mode. On Windows, a new file inherits its directory's access control list.
     pub trait OpenOptionsExt {
         fn mode(&mut self, _mode: u32) -> &mut Self {
             self
@@ -25,7 +25,7 @@ mod windows {
 
     impl OpenOptionsExt for OpenOptions {}
 
-    /// Files count as private.
+    /// Reports every file as private to its owner.
     pub trait PermissionsExt {
         fn mode(&self) -> u32 {
             0o600
@@ -34,7 +34,8 @@ mod windows {
 
     impl PermissionsExt for Permissions {}
 
-    /// The creation time stands in for the file index, which the standard library does not expose.
+    /// Uses the creation time as the inode number, because the standard library does not expose the file
+    /// index.
     pub trait MetadataExt: std::os::windows::fs::MetadataExt {
         fn ino(&self) -> u64 {
             self.creation_time()
@@ -43,7 +44,7 @@ mod windows {
 
     impl MetadataExt for Metadata {}
 
-    /// These move the file's cursor.
+    /// Positioned I/O. Unlike on Unix, these methods move the file's cursor.
     pub trait FileExt {
         fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()>;
         fn write_all_at(&self, buffer: &[u8], offset: u64) -> io::Result<()>;
@@ -61,7 +62,7 @@ mod windows {
         }
     }
 
-    /// Runs the command as a child, and exits with its code.
+    /// Emulates `exec` by running the command as a child and exiting with its code.
     pub trait CommandExt {
         fn exec(&mut self) -> io::Error;
     }

@@ -1,4 +1,4 @@
-//! The cluster's certificate authority: makes the root and signs leaf certificates.
+//! The cluster's certificate authority, which creates the root certificate and signs leaf certificates.
 //!
 //! Identities are SPIFFE-style URIs (SPIFFE-ID specification, section 2): `spiffe://TRUST-DOMAIN/PATH` in the subject
 //! alternative names, for example `spiffe://hearth.internal/service/aegis`.
@@ -16,41 +16,35 @@ use rcgen::{
 use time::OffsetDateTime;
 use x509_parser::pem::parse_x509_pem;
 
-/// How long a root is valid: ten years.
+/// The lifetime of a root certificate: ten years.
 pub const ROOT_LIFETIME: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
-/// How long a leaf is valid unless asked otherwise: thirty days; services renew at two thirds of it.
+/// The default lifetime of a leaf certificate: thirty days. Services renew theirs after two thirds of it.
 pub const LEAF_LIFETIME: Duration = Duration::from_secs(30 * 24 * 3600);
-/// Certificates are valid from this long before they are made, for peers whose clocks are behind.
+/// Certificates are backdated by this much, for peers whose clocks are behind.
 const CLOCK_SLACK: Duration = Duration::from_secs(300);
 
-/// Why a certificate could not be made or read.
+/// An error in creating or reading a certificate.
 #[derive(Debug, thiserror::Error)]
 pub enum PkiError {
-    /// The library refused.
+    /// An `rcgen` operation failed.
     #[error("cannot {action}")]
     Certificate {
-        /// What was being done.
+        /// The failed operation.
         action: &'static str,
-        /// Its reason.
         source: rcgen::Error,
     },
-    /// The key is that of another authority.
+    /// The private key belongs to a different CA.
     #[error("the CA's key matches none of its certificates")]
     ForeignKey,
     /// A name that is not allowed in a certificate.
     #[error("`{0}` is not allowed in a certificate")]
     Name(String),
-    /// The clock is outside what certificates can say.
+    /// The system time is outside the range that certificates can express.
     #[error("the clock is outside the years that certificates can express; set the date of this machine")]
     Clock,
     /// A file could not be written.
     #[error("cannot write `{path}`")]
-    Write {
-        /// The file.
-        path: String,
-        /// What the system said.
-        source: std::io::Error,
-    },
+    Write { path: String, source: std::io::Error },
 }
 
 /// A certificate authority with its private key.
@@ -61,27 +55,25 @@ pub struct Authority {
     key_pem: String,
 }
 
-/// What a leaf certificate says.
+/// The contents of a leaf certificate to issue.
 #[derive(Clone, Debug)]
 pub struct LeafRequest {
     /// The trust domain, for example `hearth.internal`.
     pub trust_domain: String,
     /// The path of the identity, for example `service/aegis`.
     pub path: String,
-    /// DNS names that the holder serves under.
+    /// DNS names to include as subject alternative names.
     pub dns: Vec<String>,
-    /// Addresses that the holder serves on.
+    /// IP addresses to include as subject alternative names.
     pub ips: Vec<IpAddr>,
-    /// How long it is valid.
     pub lifetime: Duration,
 }
 
-/// A certificate with its new private key, both PEM.
+/// A new leaf certificate and its private key, both in PEM format.
 #[derive(Clone, Debug)]
 pub struct Issued {
-    /// The leaf.
     pub cert_pem: String,
-    /// Its key, PKCS#8.
+    /// The private key (PKCS#8).
     pub key_pem: String,
 }
 
@@ -108,14 +100,12 @@ fn serial() -> SerialNumber {
 }
 
 impl Authority {
-    /// Makes a new root for a trust domain, with a new ECDSA P-256 key.
-    ///
-    /// # Errors
-    /// [`PkiError`] when the domain is not allowed in a certificate or the clock is absurd.
+    /// Creates a root certificate for a trust domain, with a new ECDSA P-256 key.
     pub fn create(trust_domain: &str, now: SystemTime) -> Result<Self, PkiError> {
         let key = KeyPair::generate().map_err(certificate("make a key"))?;
         let mut params = CertificateParams::default();
-        // Two roots are trusted while one replaces the other, and a leaf names its own.
+        // The name has a random suffix, because two roots are trusted during a rotation and a leaf identifies
+        // its root by name.
         let name = format!(
             "{trust_domain} root {:08x}",
             uuid::Uuid::now_v7().as_u128() as u32
@@ -133,10 +123,10 @@ impl Authority {
         })
     }
 
-    /// An authority from its key and the trusted certificates, among which is its own; all PEM.
+    /// Loads an authority from its private key and the bundle of trusted certificates, both in PEM format.
     ///
     /// # Errors
-    /// [`PkiError`] when either is not what it should be.
+    /// Fails if the key is malformed, or no certificate in the bundle matches it.
     pub fn load(trusted_pem: &str, key_pem: &str) -> Result<Self, PkiError> {
         let key = KeyPair::from_pem(key_pem).map_err(certificate("read the authority's key"))?;
         let own = |text: &str| {
@@ -152,19 +142,20 @@ impl Authority {
         all.find_map(own).ok_or(PkiError::ForeignKey)
     }
 
-    /// The common name of its certificate.
+    /// Returns the common name of the root certificate.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// The root certificate, PEM.
+    /// Returns the root certificate in PEM format.
     #[must_use]
     pub fn cert_pem(&self) -> &str {
         &self.cert_pem
     }
 
-    /// The root's private key, PEM (PKCS#8). Whoever has it is the cluster.
+    /// Returns the root's private key in PEM format (PKCS#8). Anyone who holds it can impersonate any
+    /// identity in the cluster.
     #[must_use]
     pub fn key_pem(&self) -> &str {
         &self.key_pem
@@ -175,10 +166,10 @@ impl Authority {
         Issuer::from_ca_cert_pem(&self.cert_pem, key).map_err(certificate("read the authority's certificate"))
     }
 
-    /// Signs a leaf for a key made here.
+    /// Generates a key and issues a leaf certificate for it.
     ///
     /// # Errors
-    /// [`PkiError`] when a name is not allowed in a certificate.
+    /// Fails if a name is not allowed in a certificate.
     pub fn issue(&self, request: &LeafRequest, now: SystemTime) -> Result<Issued, PkiError> {
         let key = KeyPair::generate().map_err(certificate("make a key"))?;
         let params = leaf(request, now)?;
@@ -191,11 +182,8 @@ impl Authority {
         })
     }
 
-    /// Signs a client certificate that carries a common name and no identity, for a key made here: what etcd's
-    /// clients call a client certificate. It opens no door but Chainfire's client port, as the etcd user of that name.
-    ///
-    /// # Errors
-    /// [`PkiError`] when the clock is absurd.
+    /// Generates a key and issues an etcd-style client certificate, which has a common name and no SPIFFE
+    /// identity. Only Chainfire's client port accepts it, as the etcd user of that name.
     pub fn issue_named(
         &self,
         common_name: &str,
@@ -218,11 +206,11 @@ impl Authority {
         })
     }
 
-    /// Signs a leaf for the key of a certificate signing request (PKCS#10, PEM). Only the key is taken from it: the
-    /// names come from `request`.
+    /// Issues a leaf certificate for the key in a certificate signing request (PKCS#10, PEM). Only the key is
+    /// taken from the CSR; the names come from `request`.
     ///
     /// # Errors
-    /// [`PkiError`] when the request is malformed or its signature is wrong.
+    /// Fails if the CSR is malformed or its signature is invalid.
     pub fn sign_csr(
         &self,
         csr_pem: &str,
@@ -267,10 +255,8 @@ fn leaf(request: &LeafRequest, now: SystemTime) -> Result<CertificateParams, Pki
     Ok(params)
 }
 
-/// A new private key and a signing request for it, both PEM: what a service sends to have its certificate renewed.
-///
-/// # Errors
-/// [`PkiError`] when `path` is not allowed in a certificate.
+/// Generates a private key and a certificate signing request for it, and returns both in PEM format. A
+/// service sends the request to renew its certificate.
 pub fn signing_request(path: &str) -> Result<(String, String), PkiError> {
     let key = KeyPair::generate().map_err(certificate("make a key"))?;
     let mut params = CertificateParams::default();
@@ -284,20 +270,18 @@ pub fn signing_request(path: &str) -> Result<(String, String), PkiError> {
     ))
 }
 
-/// The public key that a signing request (PKCS#10, PEM) is for; its signature proves that the sender has the other half.
+/// Returns the public key in a certificate signing request (PKCS#10, PEM). The request's signature proves
+/// that the sender holds the private key.
 ///
 /// # Errors
-/// [`PkiError`] when the request is malformed or its signature is wrong.
+/// Fails if the request is malformed or its signature is invalid.
 pub fn requested_key(csr_pem: &str) -> Result<Vec<u8>, PkiError> {
     let csr = CertificateSigningRequestParams::from_pem(csr_pem)
         .map_err(certificate("read the signing request"))?;
     Ok(csr.public_key.der_bytes().to_vec())
 }
 
-/// Writes a secret file so that it is whole or absent: a new file beside it (mode 0600), synced, renamed over.
-///
-/// # Errors
-/// [`PkiError::Write`] with what the system said.
+/// Atomically and durably replaces a file that only its owner may read (mode 0600).
 pub fn write_private(path: &Path, contents: &[u8]) -> Result<(), PkiError> {
     durable::write(path, contents, 0o600).map_err(|source| PkiError::Write {
         path: path.display().to_string(),

@@ -1,4 +1,4 @@
-//! What cannot be read, or is not known, is neither deleted nor built on.
+//! Tests that unreadable or unrecognized data is neither deleted nor reused by a new backup.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -26,7 +26,8 @@ fn lengthen(path: &Path) {
     fs::write(path, bytes).unwrap();
 }
 
-/// A link to itself is listed, and reading it fails as on a failing disk, also for root.
+/// Replaces the file with a symlink to itself. It is still listed, but reading it fails as on a failing disk,
+/// even for root.
 fn fail_reads(path: &Path) {
     remove(path);
     symlink(path, path).unwrap();
@@ -36,7 +37,7 @@ fn repair(path: &Path, contents: &[u8]) {
     hearth_disk::durable::write(path, contents, 0o600).unwrap();
 }
 
-/// A backup of two files with two chunks each: `a` and `b`, then `c` and `d`.
+/// Creates a backup of two files with two chunks each: `a` and `b`, then `c` and `d`.
 async fn back_up_four_chunks(repository: &Repository) -> Manifest {
     let chunk_bytes = CHUNK_BYTES as u64;
     let mut backup = repository.begin(PROJECT, "four").await.unwrap();
@@ -78,13 +79,13 @@ async fn nothing_is_collected_while_any_manifest_or_index_is_unreadable() {
         }
     }
 
-    // With no readable backup, the namespace looks empty.
-    let mut only = repository.begin("other", "only").await.unwrap();
-    let mut file = only.file("disk", 3, None).await.unwrap();
+    // A namespace whose only backup is unreadable must not be treated as empty.
+    let mut writer = repository.begin("other", "only").await.unwrap();
+    let mut file = writer.file("disk", 3, None).await.unwrap();
     file.write(0, b"one").await.unwrap();
     file.finish().await.unwrap();
-    let only = only.commit(Value::Null).await.unwrap();
-    truncate(&directory.path().join(only.object_name()));
+    let only_backup = writer.commit(Value::Null).await.unwrap();
+    truncate(&directory.path().join(only_backup.object_name()));
     repository.collect_garbage("other").await.unwrap_err();
 
     let foreign = directory.path().join("chunks").join(PROJECT).join("notes");
@@ -146,13 +147,13 @@ async fn verification_tells_damage_from_a_failing_store_and_destroys_no_chunk() 
     assert!(matches!(failed, Err(BackupError::Unavailable(_))), "{failed:?}");
     repair(&chunk, &intact);
 
-    // A file in place of the directory keeps the chunk from being copied aside.
+    // A file named `damaged` makes quarantining fail, so the chunk must stay in place.
     fs::write(directory.path().join("damaged"), "").unwrap();
     lengthen(&chunk);
     assert_eq!(repository.verify(&new).await.unwrap().damaged_chunks, 1);
     assert!(chunk.exists());
 
-    // A backup with a damaged index vouches for no chunk.
+    // If a replaced backup has a damaged index, no chunk is skipped.
     truncate(&path(object_name(PROJECT, &old.files[0].index[0].id)));
     let report = repository.verify_replacement(&new, &[&new, &old]).await.unwrap();
     assert_eq!(report.damaged_chunks, 1);
@@ -194,7 +195,7 @@ async fn no_key_file_is_written_over_another_or_beside_its_data() {
         assert_eq!(fs::read_dir(occupied.path()).unwrap().count(), 1, "{object}");
     }
 
-    // An interrupted copy has no manifest without its chunks, and can be continued.
+    // An interrupted copy leaves no manifest whose chunks are missing, and can be resumed.
     let empty = tempfile::tempdir().unwrap();
     let destination = Location::Directory(empty.path().to_owned());
     let object = object_name(PROJECT, &chunk_id(&repository, b"one"));

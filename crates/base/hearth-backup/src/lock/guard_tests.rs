@@ -1,4 +1,5 @@
-//! A holder that could not refresh its lock changes nothing, because others may have taken the lock for dead.
+//! Tests that a holder that failed to refresh its lock modifies nothing, since others may consider the lock
+//! expired.
 
 use super::*;
 use crate::Location;
@@ -19,7 +20,8 @@ async fn a_lock_that_was_not_refreshed_in_time_commits_no_backup_and_collects_no
         .unwrap();
     let lock = Lock::acquire(&repository, "project", false).await.unwrap();
     repository.write_manifest(&manifest, &lock).await.unwrap();
-    // Half of the time after which others ignore it.
+    // Age the lock by half of the expiry time: others still respect it, but its holder must no longer rely on
+    // it.
     lock.refreshed_at_ms.fetch_sub(EXPIRES_MS / 2, Ordering::Relaxed);
     assert!(matches!(
         repository.write_manifest(&manifest, &lock).await,

@@ -1,4 +1,4 @@
-//! Objects as files in a directory.
+//! The store backend that keeps each object as a file under a directory.
 
 use std::fmt;
 use std::fs::{self, File, Metadata, Permissions};
@@ -15,7 +15,8 @@ use crate::error::{BackupError, Result, blocking};
 use crate::key_file::KEY_FILE;
 
 const FILE_MODE: u32 = 0o600;
-/// systemd-tmpfiles deletes no old file that has this bit. Objects inherit it from the key file.
+/// systemd-tmpfiles does not delete files that have the sticky bit. New objects inherit the bit from the key
+/// file.
 const STICKY: u32 = 0o1000;
 
 #[derive(Clone, Debug)]
@@ -46,7 +47,7 @@ fn optional<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 }
 
 fn write(path: &Path, contents: &[u8], mode: u32) -> Result<()> {
-    // The name is unique, because two writers may store the same chunk at once.
+    // The temporary name is random, because two writers may store the same chunk concurrently.
     let temporary = path.with_extension(hex::encode(random::<8>()?) + TEMPORARY_SUFFIX);
     if let Some(dir) = path.parent() {
         durable::create_dir_all(dir, durable::PRIVATE_DIR).map_err(failed("write", path))?;
@@ -65,6 +66,7 @@ impl Directory {
         Ok(Self(path.to_owned()))
     }
 
+    /// Runs `work` for the object or prefix `name` on the blocking thread pool.
     pub(super) async fn run<T: Send + 'static>(
         &self,
         name: &str,
@@ -101,7 +103,8 @@ impl Directory {
     }
 
     pub(super) fn put(&self, name: &str, contents: &[u8]) -> Result<()> {
-        // An empty mount point must not be filled in place of the file system that belongs there.
+        // Without the key file, this may be the mount point of an unmounted file system. Do not write to the
+        // disk underneath.
         let Ok(key_file) = self.0.join(KEY_FILE).metadata() else {
             return Err(BackupError::NoRepository(self.to_string()));
         };
@@ -158,7 +161,8 @@ impl Directory {
     pub(super) fn delete(&self, name: &str) -> Result<()> {
         let path = self.0.join(name);
         let removed = if name.starts_with("backups/") {
-            // A deleted backup must not come back after its chunks were collected.
+            // Delete manifests durably, so that a crash cannot bring back a backup whose chunks have been
+            // collected.
             durable::remove_file(&path)
         } else {
             optional(fs::remove_file(&path)).map(drop)

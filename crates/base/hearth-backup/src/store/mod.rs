@@ -1,4 +1,5 @@
-//! Where a repository's objects are kept. An object appears whole or not at all, and is durable once written.
+//! The object store behind a repository: a directory or an S3 bucket. Writes are atomic, and durable once
+//! they return.
 
 mod directory;
 mod s3;
@@ -14,13 +15,14 @@ use self::throttle::Throttle;
 use crate::error::{BackupError, Result, blocking};
 use crate::key_file::KEY_FILE;
 
-/// The largest object that is read. Chunks are just over 4 MiB at most, and manifests are smaller.
+/// Maximum size of an object. Chunks are at most slightly over 4 MiB, and manifests are smaller.
 const MAX_OBJECT_BYTES: u64 = 16 << 20;
-/// Everything that backups consist of, besides the key file. Chunks come before the manifests that name them.
+/// The prefixes of all backup data except the key file. Chunks are listed before the manifests that reference
+/// them.
 pub(crate) const DATA_PREFIXES: [&str; 2] = ["chunks/", "backups/"];
 const TEMPORARY_SUFFIX: &str = ".tmp";
 
-/// Where a repository is.
+/// The location of a repository.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Location {
     /// A directory, by its absolute path.
@@ -45,7 +47,7 @@ pub(crate) struct Object {
 }
 
 impl Object {
-    /// Whether it is a write in progress, or what an interrupted one has left.
+    /// Returns whether this is the temporary file of a write that is in progress or was interrupted.
     pub(crate) fn is_temporary(&self) -> bool {
         self.name.ends_with(TEMPORARY_SUFFIX)
     }
@@ -54,7 +56,7 @@ impl Object {
 #[derive(Debug)]
 pub(crate) struct Store {
     backend: Backend,
-    /// Why nothing may be written or deleted.
+    /// If set, writes and deletions fail with this message.
     pub(crate) read_only: Option<String>,
     pub(crate) uploads: Throttle,
     pub(crate) downloads: Throttle,
@@ -99,7 +101,7 @@ impl Store {
             .map_or(Ok(()), |why| Err(BackupError::Refused(why)))
     }
 
-    /// Keeps the system from deleting old objects.
+    /// Prevents systemd-tmpfiles from deleting old objects of a repository in a temporary directory.
     pub(crate) async fn exempt_from_cleaning(&self) -> Result<()> {
         match &self.backend {
             Backend::Directory(directory) => directory.run("", |this, _| this.exempt_from_cleaning()).await,
@@ -107,7 +109,8 @@ impl Store {
         }
     }
 
-    /// Makes the directory or bucket, and writes the key file unless there is one.
+    /// Creates the directory or bucket, and writes the key file unless one exists. Fails if the location
+    /// already holds backup data, which a new key could not decrypt.
     pub(crate) async fn create(&self, key_file: Vec<u8>) -> Result<()> {
         if let Backend::S3(s3) = &self.backend {
             s3.ensure_bucket().await?;
@@ -150,7 +153,7 @@ impl Store {
         }
     }
 
-    /// Succeeds if the object does not exist.
+    /// Deletes an object. Succeeds if it does not exist.
     pub(crate) async fn delete(&self, name: &str) -> Result<()> {
         self.check_writable()?;
         match &self.backend {
@@ -159,7 +162,7 @@ impl Store {
         }
     }
 
-    /// All objects below a prefix that ends with `/`.
+    /// Lists all objects under `prefix`, which must end with `/`.
     pub(crate) async fn list(&self, prefix: &str) -> Result<Vec<Object>> {
         match &self.backend {
             Backend::Directory(directory) => directory.run(prefix, Directory::list).await,
@@ -167,7 +170,7 @@ impl Store {
         }
     }
 
-    /// The names of the directories directly below a prefix that ends with `/`.
+    /// Lists the names of the directories directly under `prefix`, which must end with `/`.
     pub(crate) async fn directories(&self, prefix: &str) -> Result<Vec<String>> {
         match &self.backend {
             Backend::Directory(directory) => directory.run(prefix, Directory::directories).await,

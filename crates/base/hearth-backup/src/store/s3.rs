@@ -1,4 +1,4 @@
-//! Objects in a bucket of an S3-compatible server.
+//! The store backend for a bucket of an S3-compatible server.
 
 use std::error::Error;
 use std::fmt;
@@ -16,7 +16,7 @@ use crate::error::{BackupError, Result};
 
 const DEFAULT_REGION: &str = "us-east-1";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Enough for a chunk at 300 kbit/s.
+/// Long enough to transfer one chunk at 300 kbit/s.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 const SIGNATURE_VALIDITY: Duration = Duration::from_secs(15 * 60);
 const RETRY_DELAYS_MS: [u64; 3] = [200, 1000, 3000];
@@ -26,15 +26,12 @@ const RETRY_DELAYS_MS: [u64; 3] = [200, 1000, 3000];
 pub struct S3Location {
     /// The server's URL, such as `https://s3.eu-central-1.amazonaws.com`.
     pub endpoint: String,
-    /// The bucket.
     pub bucket: String,
     /// The directory in the bucket; may be empty.
     pub prefix: String,
     /// The region; empty means `us-east-1`.
     pub region: String,
-    /// The access key id.
     pub access_key: String,
-    /// The secret access key.
     pub secret_key: String,
     /// CA certificates in PEM, to trust instead of the system's.
     pub ca_certificate: Option<String>,
@@ -86,7 +83,8 @@ impl S3Location {
         {
             return Err(invalid("the prefix must not contain `//`, `.` or `..`"));
         }
-        // AWS prefers the bucket in the host name, where its certificate allows no dot. Other servers expect the path.
+        // AWS prefers virtual-hosted URLs, but its certificate does not cover bucket names with a dot. Other
+        // servers expect path-style URLs.
         let aws = endpoint
             .host_str()
             .is_some_and(|host| host.ends_with(".amazonaws.com"));
@@ -145,7 +143,7 @@ struct Response {
 }
 
 impl Response {
-    /// An element of an S3 error document.
+    /// Returns the text of an element of an S3 error document.
     fn error_field(&self, element: &str) -> Option<&str> {
         let (_, rest) = str::from_utf8(&self.body)
             .ok()?
@@ -154,7 +152,7 @@ impl Response {
     }
 }
 
-/// The error with its causes, and without the URL, whose query holds a signature.
+/// Formats the error with its causes. The URL is left out because its query holds a signature.
 fn describe(error: reqwest::Error) -> String {
     let error = error.without_url();
     let causes = std::iter::successors(Some(&error as &dyn Error), |error| (*error).source());
@@ -207,7 +205,8 @@ impl S3 {
         format!("{}{name}", self.prefix)
     }
 
-    /// Every request that is sent is idempotent.
+    /// Sends a request, retrying after network errors and transient statuses. Retrying is safe because all
+    /// requests are idempotent.
     async fn send(&self, request: &(dyn Fn() -> RequestBuilder + Sync)) -> Result<Response> {
         let mut delays = RETRY_DELAYS_MS.iter();
         loop {
@@ -289,7 +288,8 @@ impl S3 {
         self.expect_success("read", name, response).map(Some)
     }
 
-    /// With `keep_existing`, an object of that name is left as it is, on servers that support conditional writes.
+    /// Writes an object. With `keep_existing`, an existing object is left unchanged if the server supports
+    /// conditional writes.
     #[hearth_service::boxed]
     pub(super) async fn put(&self, name: &str, contents: Vec<u8>, keep_existing: bool) -> Result<()> {
         let url = self
@@ -322,7 +322,8 @@ impl S3 {
         self.expect_success("delete", name, response).map(drop)
     }
 
-    /// The objects below `prefix`; if `shallow`, only those directly below it, and the directories there.
+    /// Lists the objects under `prefix`. If `shallow` is set, lists only its direct children, and also
+    /// returns the names of its subdirectories.
     pub(super) async fn list(&self, prefix: &str, shallow: bool) -> Result<(Vec<Object>, Vec<String>)> {
         let full_prefix = self.key(prefix);
         let mut objects = Vec::new();
@@ -349,7 +350,8 @@ impl S3 {
             let page = ListObjectsV2::parse_response(&String::from_utf8_lossy(&body))
                 .map_err(|error| unreadable(&error))?;
             for object in page.contents {
-                // Skipping it could hide a backup from garbage collection.
+                // A key outside the prefix is an error: skipping it could hide a backup from garbage
+                // collection.
                 let name = object
                     .key
                     .strip_prefix(&self.prefix)

@@ -7,8 +7,9 @@ use tokio::sync::Mutex;
 
 #[derive(Debug, Default)]
 pub(crate) struct Throttle {
-    /// 0: unlimited.
+    /// 0 means unlimited.
     bytes_per_s: AtomicU64,
+    /// Held while sleeping, so that the delays of concurrent transfers add up.
     queue: Mutex<()>,
 }
 
@@ -17,7 +18,7 @@ impl Throttle {
         self.bytes_per_s.store(bytes_per_s, Ordering::Relaxed);
     }
 
-    /// Waits for the time that a chunk takes at the limit.
+    /// Sleeps for as long as transferring `bytes` takes at the limit.
     pub(crate) async fn admit(&self, bytes: usize) {
         let _turn = self.queue.lock().await;
         if let Some(micros) = (bytes as u64 * 1_000_000).checked_div(self.bytes_per_s.load(Ordering::Relaxed))

@@ -1,4 +1,5 @@
-//! A refusal or an incomplete listing must not count as an absent object or a finished write.
+//! Tests that an error response or an incomplete listing is never mistaken for a missing object or a
+//! successful write.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
@@ -18,7 +19,8 @@ fn location(endpoint: &str) -> S3Location {
     }
 }
 
-/// A store whose server responds with the status and body that `respond` gives for the request's head.
+/// Returns a store backed by a mock server. `respond` maps the request line and headers to a status and a
+/// body.
 fn served(respond: impl Fn(&str) -> (u16, String) + Send + 'static) -> S3 {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoint = format!("http://{}", listener.local_addr().unwrap());
@@ -40,7 +42,7 @@ fn served(respond: impl Fn(&str) -> (u16, String) + Send + 'static) -> S3 {
     store
 }
 
-/// A listing of one object. With a token, it has a further page.
+/// Returns a listing page with one object. A `token` announces a further page.
 fn page(key: &str, token: Option<&str>) -> String {
     let next = token
         .map(|token| format!("<NextContinuationToken>{token}</NextContinuationToken>"))
