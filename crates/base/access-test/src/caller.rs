@@ -1,4 +1,4 @@
-//! The user who sends a table's requests, and whose permissions change between them.
+//! The test user who sends a table's requests. The user's permissions are replaced between requests.
 
 use std::time::{Duration, SystemTime};
 
@@ -11,11 +11,11 @@ use uuid::Uuid;
 use crate::table::Scope;
 use crate::{OTHER_PROJECT, PROJECT};
 
-/// Stands for the built-in role in place of a permission.
+/// Pseudo-action that grants the built-in admin role instead of a single permission.
 pub(crate) const ADMIN_ROLE: &str = "admin";
-/// Stands for a custom role with the same permissions as that role.
+/// Pseudo-action that grants a custom role with all the permissions of the admin role.
 pub(crate) const ALL_PERMISSIONS: &str = "*";
-/// The most grants that the caller has at a time.
+/// Maximum number of grants that the caller can hold at once.
 const MAX_GRANTS: usize = 16;
 
 /// The credentials that a [`crate::PermissionTest`] uses.
@@ -23,15 +23,15 @@ const MAX_GRANTS: usize = 16;
 pub struct Caller {
     /// The server's authorizer. It must know [`PROJECT`] and [`OTHER_PROJECT`].
     pub authorizer: Authorizer,
-    /// A user without bindings.
+    /// The test user, who initially has no bindings.
     pub user: PrincipalId,
-    /// An access token of that user that may create credentials.
+    /// An access token of `user` that may create credentials.
     pub token: String,
-    /// An access token of that user that may not.
+    /// An access token of `user` that may not create credentials.
     pub ordinary_token: String,
     /// An access token of the administrator, for set-up.
     pub admin_token: String,
-    /// An access token of the administrator whose only defect is that it has expired.
+    /// An access token of the administrator that has expired but is otherwise valid.
     pub expired_token: String,
 }
 
@@ -42,7 +42,8 @@ pub(crate) struct Grant<'a> {
 }
 
 impl Caller {
-    /// Adds the users to `world`, and the two projects unless they exist.
+    /// Adds the test user and the administrator to `world`, and creates the two projects if they do not
+    /// exist.
     #[must_use]
     pub fn in_world(world: &TestWorld) -> Self {
         for project in [PROJECT, OTHER_PROJECT] {
@@ -111,7 +112,7 @@ impl Caller {
             changes.push((role_key(role_id), Some(serde_json::to_vec(&role).unwrap())));
             changes.push((binding_key, Some(serde_json::to_vec(&binding).unwrap())));
         }
-        // The revision stays, because Aegis compares it with that of its store.
+        // Keep the current revision, because Aegis compares it with the revision of its store.
         let changes = changes
             .iter()
             .map(|(key, value)| (key.as_str(), value.as_deref()));

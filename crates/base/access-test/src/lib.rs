@@ -1,14 +1,17 @@
-//! The permission test of every REST API. A service lists in `tests/permissions.txt` what each request requires, and
-//! [`PermissionTest`] sends each row to the real server as a series of callers.
+//! Table-driven permission tests for every REST API. A service lists in `tests/permissions.txt` what each
+//! request requires, and [`PermissionTest`] sends each row to the real server as a series of callers with
+//! different permissions.
 //!
-//! It does not know any service's resources: the table creates those through the API.
+//! This crate does not know any service's resources: the table creates them through the API.
 //!
-//! Entry points: [`PermissionTest`], [`Table`], whose module describes the format; [`Chainfire`] for servers that need a store.
+//! Entry points: [`PermissionTest`]; [`Table`], whose module describes the format; and [`Chainfire`], for
+//! servers that need it.
 //!
 //! Invariants:
-//! - a caller with exactly a row's permissions gets the row's response;
-//! - a caller who has one of them only in the wrong place is refused, so each check is the only one that refuses some request;
-//! - `tests/completeness.rs` fails for an operation or a permission without a row.
+//! - A caller with exactly a row's permissions gets the row's response.
+//! - A caller who holds one of those permissions only at the wrong scope is refused. Removing any single
+//!   permission check from a server therefore fails a row.
+//! - `tests/completeness.rs` fails if an operation or a permission has no row.
 
 #![allow(
     clippy::unwrap_used,
@@ -30,12 +33,12 @@ pub use table::Table;
 pub use test_cluster::Chainfire;
 pub use transport::Transport;
 
-/// The project that a table's requests work in.
+/// The project that a table's requests address.
 pub const PROJECT: &str = "default";
 /// Another tenant's project in the same organisation.
 pub const OTHER_PROJECT: &str = "other";
 
-/// Reads a file of the repository.
+/// Reads a file, given its path relative to the repository root.
 fn read(path: &str) -> String {
     let path = format!("{}/../../../{path}", env!("CARGO_MANIFEST_DIR"));
     std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("cannot read {path}: {error}"))
@@ -44,9 +47,9 @@ fn read(path: &str) -> String {
 /// A service with a REST API.
 #[derive(Clone, Copy, Debug)]
 pub struct Service {
-    /// The name of its document in `openapi/`.
+    /// The file name of the service's document in `openapi/`, without the extension.
     pub name: &'static str,
-    /// The directory of the crate that has its table.
+    /// The directory of the server crate, which contains the permission table.
     pub server: &'static str,
 }
 

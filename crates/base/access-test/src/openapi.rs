@@ -6,14 +6,14 @@ use serde_json::Value;
 
 use crate::Service;
 
-/// A service's operations by their IDs.
+/// A service's operations, keyed by operation ID.
 #[derive(Debug)]
 pub struct Operations(BTreeMap<String, Route>);
 
 #[derive(Clone, Debug)]
 pub(crate) struct Route {
     pub(crate) method: String,
-    /// With `{parameters}`.
+    /// The path template, with `{parameter}` placeholders.
     pub(crate) path: String,
     pub(crate) media_type: String,
 }
@@ -21,7 +21,7 @@ pub(crate) struct Route {
 const JSON: &str = "application/json";
 
 impl Operations {
-    /// Reads `openapi/SERVICE.json`. Each server has a test that this file is current.
+    /// Reads `openapi/SERVICE.json`. Each server has a test that checks that this file is up to date.
     #[must_use]
     pub fn of(service: Service) -> Self {
         let text = crate::read(&format!("openapi/{}.json", service.name));
@@ -42,12 +42,11 @@ impl Operations {
         Self(routes)
     }
 
-    /// The operation IDs.
     pub fn ids(&self) -> impl Iterator<Item = &str> {
         self.0.keys().map(String::as_str)
     }
 
-    /// The route of an operation ID or of `METHOD /path`.
+    /// Returns the route for an operation ID or for a literal `METHOD /path`.
     pub(crate) fn route(&self, operation: &str) -> Route {
         if let Some((method, path)) = operation.split_once(' ') {
             return Route {

@@ -1,4 +1,5 @@
-//! Sends each row of a table as the callers who must be refused, and then as the one who must not.
+//! Runs a permission table. Each row is sent first as the callers who must be refused, and then as the
+//! permitted caller.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,12 +14,12 @@ use crate::{Caller, Operations, PROJECT, SERVICES, Table, Transport};
 
 const WAIT_LIMIT: Duration = Duration::from_secs(60);
 const WAIT_LIMIT_AFTER_FAILURE: Duration = Duration::from_secs(5);
-/// The longest part of a response that a failure shows, in characters.
+/// Maximum number of characters of a response body that a failure message includes.
 const MAX_SHOWN: usize = 300;
-/// A service that no route admits by name.
+/// Certificate path of a service that no route grants special access to.
 const UNPRIVILEGED_SERVICE: &str = "service/metrics";
-/// Makes the project visible, so that a refusal is a 403 and differs from the 404 of a missing resource. Nothing checks this
-/// permission on a project.
+/// A grant that makes the project visible to the caller, so that a refusal is a 403 and can be told from the
+/// 404 of a missing resource. No operation checks this permission on a project.
 const MEMBERSHIP: Grant<'static> = Grant {
     action: "cluster.log.read",
     scope: Scope::Project,
@@ -45,13 +46,13 @@ struct Case {
     expected: Expected,
 }
 
-/// A row's response column.
+/// The parsed response column of a row.
 #[derive(Default)]
 struct Expected {
     status: u16,
     present: Vec<String>,
     absent: Vec<String>,
-    /// JSON pointers by the variables that receive their values.
+    /// Maps each variable to the JSON pointer of the response field that it receives.
     captures: BTreeMap<String, String>,
 }
 
@@ -91,7 +92,7 @@ impl Case {
 }
 
 impl<'a> PermissionTest<'a> {
-    /// Prepares the table of the service with this name in [`SERVICES`].
+    /// Loads the permission table of `service`, which must be listed in [`SERVICES`].
     #[must_use]
     pub fn new(service: &str, transport: Transport<'a>, caller: Caller) -> Self {
         let service = SERVICES.into_iter().find(|known| known.name == service).unwrap();
@@ -107,12 +108,12 @@ impl<'a> PermissionTest<'a> {
         }
     }
 
-    /// Sets what `$name` stands for.
+    /// Sets the value that `$name` expands to.
     pub fn set_variable(&mut self, name: &str, value: impl std::fmt::Display) {
         self.variables.insert(name.to_owned(), value.to_string());
     }
 
-    /// Sets what `@name` stands for.
+    /// Sets the request body that `@name` refers to.
     pub fn set_body(&mut self, name: &str, body: Vec<u8>) {
         self.bodies.insert(name.to_owned(), body);
     }
@@ -126,7 +127,10 @@ impl<'a> PermissionTest<'a> {
         );
     }
 
-    /// Runs up to the next `pause` and returns its name. At the table's end, it panics with all failures, or returns `None`.
+    /// Runs up to the next `pause` and returns its name. Returns `None` at the end of the table.
+    ///
+    /// # Panics
+    /// At the end of the table, if any check failed.
     pub async fn run_to_pause(&mut self) -> Option<String> {
         while let Some(step) = self.steps.next() {
             match step {
@@ -163,7 +167,8 @@ impl<'a> PermissionTest<'a> {
                 }
                 self.expect_refusal(&case, "the administrator", as_admin, 403)
                     .await;
-                // A route for every workload has no certificate to refuse.
+                // A row that names the unprivileged service is open to every workload, so there is no
+                // certificate to refuse.
                 if path != UNPRIVILEGED_SERVICE {
                     let request = case.with_certificate(UNPRIVILEGED_SERVICE);
                     self.expect_refusal(&case, "another service", request, 403).await;
@@ -196,7 +201,8 @@ impl<'a> PermissionTest<'a> {
         self.expect_refusal(case, "an expired token", expired, 401).await;
     }
 
-    /// Neither another tenant nor a service may do what needs a permission on the project.
+    /// Checks that another project's administrator and an unprivileged service are both refused, if the row's
+    /// first permission is on the project.
     async fn check_outsiders(&mut self, case: &Case, permissions: &[Permission]) {
         let first = permissions.first().filter(|first| first.scope == Scope::Project);
         let Some(refusal) = first.and_then(|first| first.refusal) else {
@@ -211,7 +217,8 @@ impl<'a> PermissionTest<'a> {
         let status = if names_project { 404 } else { refusal };
         let request = case.with_header(self.credential.clone());
         let response = self.transport.send(request).await;
-        // The 404 of a hidden project can look like the row's response, so only the status is compared.
+        // A 404 always counts as a refusal, because the 404 of a hidden project can match the row's expected
+        // response.
         if response.status != 404 && (response.status != status || case.expected.fits(&response)) {
             self.fail(case, "another project's administrator is not refused", &response);
         }
@@ -222,7 +229,8 @@ impl<'a> PermissionTest<'a> {
         }
     }
 
-    /// Takes each permission away in turn.
+    /// Moves each permission in turn to a scope where it must not count, and checks that the request is
+    /// refused.
     async fn check_permissions(&mut self, case: &Case, permissions: &[Permission]) {
         let request = case.with_header(self.credential.clone());
         for (index, permission) in permissions.iter().enumerate() {
@@ -264,15 +272,15 @@ impl<'a> PermissionTest<'a> {
     }
 
     async fn wait(&mut self, case: &Case, request: Request) {
-        // After a failure, the awaited state may never come.
+        // After a failure the awaited state may never be reached, so use a shorter timeout.
         let limit = if self.failures == 0 {
             WAIT_LIMIT
         } else {
             WAIT_LIMIT_AFTER_FAILURE
         };
         let mut last = None;
-        // `accept` reports a timeout, as a response that does not fit.
-        let _ = wait::try_until_async("the response fits", limit, async || {
+        // The timeout error can be ignored, because `accept` reports the last response as a mismatch.
+        let _ = wait::try_until_async("the response matches the row", limit, async || {
             let response = last.insert(self.transport.send(request.clone()).await);
             case.expected.fits(response)
         })

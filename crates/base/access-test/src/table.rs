@@ -14,13 +14,15 @@
 //! line breaks, or `@NAME` for bytes from the test. A path parameter defaults to the variable of its name, or else to
 //! `ghost`. `$NAME` stands for a variable.
 //!
-//! **Requirement:** all permissions that the request needs, or one of the words of [`Requirement`]. A permission is needed on
-//! the project, unless `@root`, `@organisation` or `@other` follows. Its lack gives 403, unless `:STATUS` follows. The name
-//! `admin` stands for that built-in role, and `credentials-token` for a token that may create credentials.
-//! After a `+`, a permission is only granted, and its lack is not tested.
+//! **Requirement:** all permissions that the request needs, or one of the keywords of [`Requirement`]. A
+//! permission is needed on the project, unless `@root`, `@organisation` or `@other` follows it. A caller
+//! without the permission must get 403, unless `:STATUS` follows it. The name `admin` stands for the built-in
+//! admin role, and `credentials-token` for a token that may create credentials. A permission prefixed with
+//! `+` is granted, but the request is not tested without it.
 //!
-//! **Response:** the status, then any of `TEXT` that the body contains, `!TEXT` that it lacks, and `$NAME=/POINTER`, which
-//! stores a field in a variable. No refusal may fit this description.
+//! **Response:** the status, then any of `TEXT` that the body must contain, `!TEXT` that it must not contain,
+//! and `$NAME=/POINTER`, which stores a field in a variable. A response to a refused caller must not match
+//! this description.
 //!
 //! | directive | effect |
 //! |---|---|
@@ -30,10 +32,9 @@
 
 use crate::Service;
 
-/// A service's table.
+/// A service's parsed permission table.
 #[derive(Debug)]
 pub struct Table {
-    /// Its lines, without comments.
     pub steps: Vec<Step>,
 }
 
@@ -43,13 +44,8 @@ pub enum Step {
     /// Sets variables from `NAME=VALUE` words.
     Let(String),
     /// Changes how the caller authenticates.
-    Authenticate {
-        /// The header's name.
-        header: String,
-        /// The header's value.
-        value: String,
-    },
-    /// Returns this name to the test.
+    Authenticate { header: String, value: String },
+    /// Returns control to the test, which receives the name of the pause.
     Pause(String),
     /// Sends a request.
     Row(Row),
@@ -73,17 +69,17 @@ pub struct Row {
 /// Who may send a request.
 #[derive(Debug)]
 pub enum Requirement {
-    /// `setup`: the administrator sends it once. It tests nothing.
+    /// `setup`: the administrator sends the request once. No permission is tested.
     Setup,
-    /// `wait`: the administrator repeats it until the response fits. It tests nothing.
+    /// `wait`: the administrator repeats the request until the response matches. No permission is tested.
     Wait,
-    /// `public`: it needs no credential of the cluster.
+    /// `public`: the request needs no cluster credential.
     Public,
-    /// `certificate PATH`: only this workload may send it, and no user.
+    /// `certificate PATH`: only the workload with this certificate may send the request. Users are refused.
     Certificate(String),
-    /// It needs a signed-in user. `signed-in` is the empty list of permissions.
+    /// The request needs a signed-in user. The keyword `signed-in` stands for an empty list of permissions.
     User {
-        /// All of these.
+        /// The user must hold all of these permissions.
         permissions: Vec<Permission>,
         /// Whether an ordinary access token is refused.
         needs_credentials_token: bool,
@@ -93,11 +89,11 @@ pub enum Requirement {
 /// One permission that a request needs.
 #[derive(Debug)]
 pub struct Permission {
-    /// Such as `vmc.vm.get`, or `admin`.
+    /// An action such as `vmc.vm.get`, or `admin`.
     pub action: String,
-    /// Where the caller needs it.
+    /// The scope at which the caller must hold the permission.
     pub scope: Scope,
-    /// The status for a caller without it. `None` if it is only granted.
+    /// The status that a caller without the permission must get. `None` if that case is not tested.
     pub refusal: Option<u16>,
 }
 
@@ -115,7 +111,7 @@ pub enum Scope {
 }
 
 impl Table {
-    /// Reads a service's table. It is read at run time, so that a changed row needs no build.
+    /// Reads a service's table. This happens at run time, so that changing a row needs no rebuild.
     #[must_use]
     pub fn of(service: Service) -> Self {
         let text = crate::read(&format!("{}/tests/permissions.txt", service.server));
@@ -128,7 +124,7 @@ impl Table {
         }
     }
 
-    /// The rows that test something.
+    /// Returns the rows that test access, which excludes `setup` and `wait` rows.
     pub fn tests(&self) -> impl Iterator<Item = &Row> {
         self.steps.iter().filter_map(|step| match step {
             Step::Row(row) if !matches!(row.requirement, Requirement::Setup | Requirement::Wait) => Some(row),
@@ -209,7 +205,7 @@ impl Permission {
 }
 
 impl Scope {
-    /// The widest scope where a grant must not count for this one.
+    /// Returns the widest scope at which a grant must not satisfy a requirement at this scope.
     pub(crate) const fn insufficient(self) -> Self {
         match self {
             Self::Root => Self::Organisation,

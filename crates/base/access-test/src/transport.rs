@@ -1,4 +1,4 @@
-//! How a request reaches the server under test.
+//! Sends requests to the server under test, either by calling its router or over HTTPS.
 
 use std::collections::HashMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -11,7 +11,7 @@ use hearth_service::tls::{Identity, PeerIdentity, anonymous_client_config};
 use iam_client::testing::DOMAIN;
 use tower::ServiceExt as _;
 
-/// A server, as the test reaches it.
+/// A connection to the server under test.
 pub struct Transport<'a>(Kind<'a>);
 
 enum Kind<'a> {
@@ -19,7 +19,7 @@ enum Kind<'a> {
     Https {
         address: SocketAddr,
         issue: Box<dyn Fn(&str) -> TlsConfig + 'a>,
-        /// By the path of their certificate.
+        /// HTTP clients, keyed by the path of their client certificate.
         clients: HashMap<Option<String>, reqwest::Client>,
     },
 }
@@ -27,7 +27,7 @@ enum Kind<'a> {
 #[derive(Clone, Debug)]
 pub(crate) struct Request {
     pub(crate) method: String,
-    /// With the query.
+    /// The path, including the query string.
     pub(crate) path: String,
     pub(crate) headers: Vec<(String, String)>,
     pub(crate) body: Vec<u8>,
@@ -38,6 +38,7 @@ pub(crate) struct Request {
 #[derive(Debug)]
 pub(crate) struct Response {
     pub(crate) status: u16,
+    /// Whether the response has a `WWW-Authenticate` header.
     pub(crate) has_challenge: bool,
     pub(crate) body: String,
 }

@@ -1,4 +1,4 @@
-//! Every operation and every permission has a row in a permission table.
+//! Checks that every operation and every permission has a row in a permission table.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
@@ -9,7 +9,8 @@ use access_test::table::Requirement;
 use access_test::{Operations, SERVICES, Service, Table};
 use iam_client::Role;
 
-/// Permissions that a service's source names and that no row can show, each with the reason.
+/// Permissions that appear in a service's source but cannot be tested by a row, as (service, permission,
+/// reason).
 const WITHOUT_ROW: &[(&str, &str, &str)] = &[
     ("aegis", "iam.role.list", "everyone has it"),
     (
@@ -61,7 +62,7 @@ fn tested_actions(service: Service) -> BTreeSet<String> {
     tested
 }
 
-/// Appends the Rust files below `path`, without their unit tests.
+/// Appends the contents of the Rust files below `path` to `sources`, without their unit tests.
 fn read_sources(path: &Path, sources: &mut String) {
     if path.is_dir() {
         for entry in path.read_dir().unwrap() {
@@ -73,13 +74,13 @@ fn read_sources(path: &Path, sources: &mut String) {
     }
 }
 
-/// The permissions that any crate of the service names.
+/// Returns the permissions that appear as string literals in any crate of the service.
 fn named_actions(service: Service) -> BTreeSet<&'static str> {
     let mut sources = String::new();
     let server = root().join(service.server);
     for entry in server.parent().unwrap().read_dir().unwrap() {
         let path = entry.unwrap().path();
-        // These two define the permissions and decide about them for all services.
+        // Skip the two crates that define and evaluate the permissions of all services.
         if !path.ends_with("iam-authz") && !path.ends_with("iam-client") {
             read_sources(&path.join("src"), &mut sources);
         }

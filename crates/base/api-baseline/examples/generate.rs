@@ -1,4 +1,5 @@
-//! Writes the baseline files, except the command lines. `generate.sh` runs it as `generate RELEASE SOURCES PROGRAMS`.
+//! Writes all baseline files except those for the command lines. `generate.sh` runs it as `generate RELEASE
+//! SOURCES PROGRAMS`.
 
 use std::fs;
 use std::path::PathBuf;
@@ -26,7 +27,7 @@ fn main() -> Result<()> {
     write("clients", rust_api::describe(sources, &rust_api::CLIENTS)?)?;
     write("stored", stored::describe(sources)?)?;
     for (name, paths) in unlisted::AREAS {
-        // In the first releases, each server was one crate.
+        // In the first releases each server was a single crate, so fall back to the file's former path.
         let former = |path: &&str| {
             path.replace("-member/", "-server/")
                 .replace("-nameserver/", "-server/")
@@ -44,7 +45,8 @@ fn main() -> Result<()> {
     let schemas = serde_json::from_slice(&fs::read(programs.join("terraform.json"))?)?;
     write("terraform", terraform::describe(&schemas))?;
     let keys = config::describe(release, programs)?;
-    // The two node specs complement each other.
+    // Fail if the samples omit a key. The two node samples complement each other, so a top-level key needs to
+    // be in only one of them.
     let text = keys.to_string();
     let is_sampled = |key: &str| text.lines().any(|line| line == key);
     let mut item = "";

@@ -1,6 +1,8 @@
-//! Commands, aliases, flags, environment variables and positional arguments, including hidden ones.
+//! Describes a command-line interface: its commands, aliases, flags, environment variables and positional
+//! arguments, including hidden ones.
 //!
-//! `generate.sh` compiles this file and `facts.rs` into the baseline's programs, so both use only clap and std.
+//! `generate.sh` compiles this file and `facts.rs` into the released programs, so both may use only clap and
+//! std.
 
 use clap::error::{ContextKind, ContextValue};
 use clap::{Arg, ArgAction, Command};
@@ -67,7 +69,7 @@ fn describe_argument(arg: &Arg, path: &str, facts: &mut Facts) {
     }
 }
 
-/// Every spelling of an argument. Positional arguments are named by position: `#1`.
+/// Returns every spelling of an argument. A positional argument is named by its position, such as `#1`.
 fn names(arg: &Arg) -> Vec<String> {
     let longs = arg
         .get_long()
@@ -84,7 +86,8 @@ fn names(arg: &Arg) -> Vec<String> {
         .collect()
 }
 
-/// The flags that clap asks for when given none, each with its alternatives. Conditional requirements have no getter.
+/// Returns the flags that clap reports as missing when the command gets no arguments, each with its
+/// alternatives. The error is parsed because clap has no getter for conditional requirements.
 fn missing_flags(command: &Command) -> Vec<Vec<String>> {
     let Err(error) = command.clone().try_get_matches_from(["program"]) else {
         return vec![];

@@ -1,4 +1,5 @@
-//! Configuration keys and their enum values, found by giving the built programs variations of a complete file.
+//! Describes configuration keys and their enum values. They are discovered by running the built programs on
+//! variations of a sample file that sets every key.
 
 use std::path::Path;
 use std::process::Command;
@@ -10,7 +11,7 @@ use crate::Facts;
 
 const UNKNOWN: &str = "no-such-name";
 
-/// The roles of `hearthd`, with their own table and whether they have `[chainfire_client]`.
+/// The roles of `hearthd`, as (role, name of its TOML table, whether it also has `[chainfire_client]`).
 pub const ROLES: [(&str, &str, bool); 15] = [
     ("chainfire", "chainfire", false),
     ("aegis", "aegis", true),
@@ -29,10 +30,12 @@ pub const ROLES: [(&str, &str, bool); 15] = [
     ("node-monitor", "node_monitor", false),
 ];
 
-/// Describes what the `hearth` and `hearthd` in a directory accept of a release's `config-samples.toml`.
+/// Describes the configuration that the `hearth` and `hearthd` binaries in `programs` accept, based on a
+/// release's `config-samples.toml`.
 ///
 /// # Errors
-/// When a program refuses a complete file of the baseline: a key is gone, has another type, or a new one is required.
+/// Fails if a program rejects a sample file, because a key was removed, changed its type, or is newly
+/// required.
 pub fn describe(release: &str, programs: &Path) -> Result<Facts> {
     let mut facts = Facts::default();
     for_each_sample(release, programs, |name, sample, parser| {
@@ -41,10 +44,11 @@ pub fn describe(release: &str, programs: &Path) -> Result<Facts> {
     Ok(facts)
 }
 
-/// Gives the programs a release's complete files, without the thousand variations of [`describe`].
+/// Checks that the programs accept a release's sample files, without trying the many variations of
+/// [`describe`].
 ///
 /// # Errors
-/// When a program refuses one.
+/// Fails if a program rejects a sample file.
 pub fn check_samples(release: &str, programs: &Path) -> Result<()> {
     for_each_sample(release, programs, check_sample)
 }
@@ -101,7 +105,8 @@ fn for_each_sample(
     Ok(())
 }
 
-/// Parses a file's text; `Some` is the message with which it was refused.
+/// Parses the text of a configuration file. Returns the error message if the file is rejected, or `None` if
+/// it is accepted.
 pub type Parser<'a> = &'a dyn Fn(&str) -> Result<Option<String>>;
 
 fn run(programs: &Path, command: &[&str], file: &str, text: &str) -> Result<Option<String>> {
@@ -123,10 +128,10 @@ fn run(programs: &Path, command: &[&str], file: &str, text: &str) -> Result<Opti
     Ok(message.contains("is not valid").then_some(message))
 }
 
-/// Describes one kind of file, given a sample with every key.
+/// Describes one kind of configuration file, given a sample that sets every key.
 ///
 /// # Errors
-/// When the sample itself is refused.
+/// Fails if the unmodified sample is rejected.
 pub fn describe_file(name: &str, sample: &Table, parser: Parser, facts: &mut Facts) -> Result<()> {
     check_sample(name, sample, parser)?;
     Prober { name, sample, parser }.table(&[], sample, facts)
@@ -139,6 +144,7 @@ fn check_sample(name: &str, sample: &Table, parser: Parser) -> Result<()> {
     }
 }
 
+/// Discovers the keys of a configuration file by parsing modified copies of its sample.
 struct Prober<'a> {
     name: &'a str,
     sample: &'a Table,
@@ -150,7 +156,8 @@ impl Prober<'_> {
         let item = format!("{} [{}]", self.name, path.join("."));
         let known = expected_names(self.try_with(path, UNKNOWN, Some(0.into()))?, "unknown field");
         for key in &known {
-            // A key of the baseline that the sample lacks would go untested: the generator looks for this word.
+            // A key that is missing from the sample would go untested. Mark it as `unsampled`, which the
+            // generator checks for.
             facts.add(
                 &item,
                 if table.contains_key(key) {
@@ -178,7 +185,8 @@ impl Prober<'_> {
         Ok(())
     }
 
-    /// Parses the sample with one key set or removed. In an array of tables, `path` leads to the first.
+    /// Parses the sample with one key set or removed. In an array of tables, `path` selects the first
+    /// element.
     fn try_with(&self, path: &[&str], key: &str, value: Option<Value>) -> Result<Option<String>> {
         let mut file = self.sample.clone();
         let mut table = &mut file;
@@ -197,7 +205,7 @@ impl Prober<'_> {
     }
 }
 
-/// The names in serde's message "unknown field `x`, expected one of `a`, `b`".
+/// Extracts the expected names from a serde error such as "unknown field `x`, expected one of `a`, `b`".
 fn expected_names(message: Option<String>, problem: &str) -> Vec<String> {
     let message = message.unwrap_or_default();
     let list = message.split_once(&format!("{problem} `{UNKNOWN}`, expected"));

@@ -1,4 +1,4 @@
-//! An interface as a set of one-line facts about each of its items, and the comparison of two such sets.
+//! Represents an interface as a set of one-line facts about each of its items, and compares two such sets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -10,7 +10,7 @@ const REQUIRED: &str = "required ";
 pub struct Facts(BTreeMap<String, BTreeSet<String>>);
 
 impl Facts {
-    /// Reads what `Display` writes: each item on a line, its facts indented below it.
+    /// Parses the output of `Display`: each item on its own line, with its facts indented below it.
     #[must_use]
     pub fn parse(text: &str) -> Self {
         let mut facts = Self::default();
@@ -31,17 +31,18 @@ impl Facts {
         self.0.entry(item.to_owned()).or_default();
     }
 
-    /// Records something that callers may rely on.
+    /// Records a fact about `item` that callers may rely on.
     pub fn add(&mut self, item: &str, fact: impl Into<String>) {
         self.0.entry(item.to_owned()).or_default().insert(fact.into());
     }
 
-    /// Records that callers must supply something, under one of these names.
+    /// Records that callers of `item` must supply a value under one of `names`.
     pub fn require(&mut self, item: &str, names: &[String]) {
         self.add(item, format!("{REQUIRED}{}", names.join("|")));
     }
 
-    /// What `current` has removed from this baseline, or newly requires.
+    /// Returns the breaking changes: everything that `current` has removed from this baseline or newly
+    /// requires.
     #[must_use]
     pub fn breaks(&self, current: &Self) -> Vec<String> {
         let mut breaks = vec![];
@@ -53,7 +54,7 @@ impl Facts {
             let removed = old.difference(new).filter(|fact| !fact.starts_with(REQUIRED));
             breaks.extend(removed.map(|fact| format!("{item}: `{fact}` is gone")));
             for names in requirements(new) {
-                // Callers already supply it if every way to meet some old requirement also meets this one.
+                // A requirement is not new if every way to meet some old requirement also meets it.
                 if !requirements(old).any(|old| old.is_subset(&names)) {
                     let names = Vec::from_iter(names).join("|");
                     breaks.push(format!("{item}: `{names}` is now required"));
@@ -63,7 +64,8 @@ impl Facts {
         breaks
     }
 
-    /// Like [`Facts::breaks`] for items whose names are private: any one item of `current` may supply an item's facts.
+    /// Like [`Facts::breaks`], for items whose names are private and may change. Each baseline item is
+    /// compared with the item of `current` that lacks the fewest of its facts.
     #[must_use]
     pub fn breaks_ignoring_names(&self, current: &Self) -> Vec<String> {
         let missing = |(item, old): (&String, &BTreeSet<String>)| {
@@ -74,7 +76,8 @@ impl Facts {
         self.0.iter().flat_map(missing).collect()
     }
 
-    /// What `current` has added: `ITEM`, or `ITEM.FACT` in a known item. An item with the facts of a vanished one was renamed.
+    /// Returns what `current` has added: `ITEM` for a new item, or `ITEM.FACT` for a new fact of an existing
+    /// item. A new item with the same facts as a removed one counts as a rename and is left out.
     #[must_use]
     pub fn additions(&self, current: &Self) -> BTreeSet<String> {
         let vanished = self.0.iter().filter(|(item, _)| !current.0.contains_key(*item));

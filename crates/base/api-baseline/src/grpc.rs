@@ -1,4 +1,4 @@
-//! gRPC methods, message fields and enum values.
+//! Describes gRPC interfaces: their methods, message fields and enum values.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -11,7 +11,7 @@ use crate::Facts;
 /// Describes the `.proto` files below a directory.
 ///
 /// # Errors
-/// When `protoc` is missing or refuses a file.
+/// Fails if `protoc` is missing or rejects a file.
 pub fn describe(directory: &Path) -> Result<Facts> {
     let files = crate::files(directory, "proto")?;
     let mut facts = Facts::default();
@@ -21,7 +21,8 @@ pub fn describe(directory: &Path) -> Result<Facts> {
     Ok(facts)
 }
 
-/// Imports are looked up beside the file, then beside the others, then below `root`.
+/// Compiles `file` with `protoc`. Imports are searched for in its own directory, then in those of `others`,
+/// then in `root`.
 fn compile(file: &Path, others: &[PathBuf], root: &Path) -> Result<DescriptorPool> {
     let descriptors = tempfile::NamedTempFile::new()?;
     let directories = [file]

@@ -1,7 +1,7 @@
 //! Compares Hearth's public interfaces with those of every [release](RELEASES). Only tests depend on it.
 //!
-//! It does not know any service: it reads clap definitions, OpenAPI documents, `.proto` files and Rust sources, and
-//! asks the built programs which configuration they accept.
+//! This crate does not know any service: it reads clap definitions, OpenAPI documents, `.proto` files and
+//! Rust sources, and runs the built programs to find out which configuration they accept.
 //!
 //! Entry points: [`assert_compatible`], one `describe` function for each kind of interface, and [`openapi::breaks`].
 //! `generate.sh` writes the files in `baseline/`.
@@ -41,17 +41,17 @@ pub fn directory(release: &str) -> PathBuf {
 /// Reads `baseline/RELEASE/NAME.txt`, which is empty if the release lacked that interface.
 ///
 /// # Errors
-/// When it cannot be read.
+/// Fails if the file cannot be read.
 pub fn baseline(release: &str, name: &str) -> Result<Facts> {
     Ok(Facts::parse(&read(
         &directory(release).join(format!("{name}.txt")),
     )?))
 }
 
-/// What `current` breaks of the interface `name` in any release.
+/// Returns the breaking changes in `current` compared with the interface `name` of every release.
 ///
 /// # Errors
-/// When a baseline file cannot be read.
+/// Fails if a baseline file cannot be read.
 pub fn breaks(name: &str, current: &Facts) -> Result<Vec<String>> {
     let mut breaks = vec![];
     for release in RELEASES {
@@ -61,10 +61,10 @@ pub fn breaks(name: &str, current: &Facts) -> Result<Vec<String>> {
     Ok(breaks)
 }
 
-/// Fails the calling test when there is a break.
+/// Asserts that there are no breaking changes.
 ///
 /// # Panics
-/// With the list of breaks.
+/// Panics with the list of breaking changes if it is not empty.
 #[track_caller]
 pub fn assert_compatible(breaks: &[String]) {
     assert!(
@@ -78,7 +78,7 @@ fn read(path: &Path) -> Result<String> {
     std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
 }
 
-/// The files with this extension at or below `path`, sorted.
+/// Returns the files with this extension at or below `path`, sorted.
 fn files(path: &Path, extension: &str) -> Result<Vec<PathBuf>> {
     if path.is_file() {
         let matches = path.extension().is_some_and(|found| found == extension);

@@ -1,14 +1,15 @@
-//! Routes, parameters, JSON fields and enum values, by comparing two OpenAPI documents.
+//! Finds breaking changes to routes, parameters, JSON fields and enum values by comparing two OpenAPI
+//! documents.
 
 use std::path::Path;
 
 use anyhow::Result;
 use serde_json::Value;
 
-/// The services that have a document in this directory.
+/// Returns the names of the services that have a document in `directory`.
 ///
 /// # Errors
-/// When it cannot be listed, or has no document.
+/// Fails if the directory cannot be listed or contains no document.
 pub fn services(directory: &Path) -> Result<Vec<String>> {
     let files = crate::files(directory, "json")?;
     anyhow::ensure!(
@@ -22,10 +23,10 @@ pub fn services(directory: &Path) -> Result<Vec<String>> {
         .collect())
 }
 
-/// Reads a service's document from a directory, without its prose.
+/// Reads a service's document from `directory`, and strips its descriptions and summaries.
 ///
 /// # Errors
-/// When it cannot be read or is not JSON.
+/// Fails if the file cannot be read or is not JSON.
 pub fn load(directory: &Path, service: &str) -> Result<Value> {
     let mut document = serde_json::from_str(&crate::read(&directory.join(format!("{service}.json")))?)?;
     remove_prose(&mut document);
@@ -45,7 +46,7 @@ fn remove_prose(value: &mut Value) {
     }
 }
 
-/// What `new` has removed from `old`, or newly requires of clients.
+/// Returns the breaking changes: everything that `new` has removed from `old` or newly requires of clients.
 #[must_use]
 pub fn breaks(old: &Value, new: &Value) -> Vec<String> {
     let documents = Documents { old, new };
@@ -74,6 +75,7 @@ enum Direction {
     Response,
 }
 
+/// The two documents being compared. References in a schema are resolved in the document that it comes from.
 struct Documents<'a> {
     old: &'a Value,
     new: &'a Value,
@@ -82,7 +84,8 @@ struct Documents<'a> {
 impl Documents<'_> {
     fn operation(&self, at: &str, old: &Value, new: &Value) -> Vec<String> {
         let mut breaks = vec![];
-        // An id that several operations shared made the document invalid, and may be corrected.
+        // An operation id may change if several operations shared it, because that made the old document
+        // invalid.
         let operations = entries(&self.old["paths"]).flat_map(|(_, methods)| entries(methods));
         let is_unique = operations
             .filter(|(_, other)| other["operationId"] == old["operationId"])
@@ -149,7 +152,8 @@ impl Documents<'_> {
         breaks
     }
 
-    /// `open` lists the references being compared further up, which ends the recursion in recursive types.
+    /// Returns the breaking changes between two schemas. `ancestors` lists the references that are already
+    /// being compared further up the call stack, which stops the recursion for recursive types.
     fn schema(
         &self,
         at: &str,
@@ -178,7 +182,7 @@ impl Documents<'_> {
                 .collect();
         }
         if new["oneOf"].is_array() && old["type"].is_array() {
-            // Each of the old types needs a variant.
+            // Each of the old types must match one of the new variants.
             let only = |kind: &Value| {
                 let mut schema = if kind == "null" { Value::Null } else { old.clone() };
                 schema["type"] = kind.clone();
@@ -187,6 +191,7 @@ impl Documents<'_> {
             return items(&old["type"]).flat_map(only).collect();
         }
         if new["oneOf"].is_array() {
+            // The old schema needs to match only one variant, so report the closest.
             let each = items(&new["oneOf"]).map(|variant| self.schema(at, old, variant, direction, open));
             return each.min_by_key(Vec::len).unwrap_or_default();
         }
@@ -207,7 +212,7 @@ impl Documents<'_> {
     }
 }
 
-/// Compares type, enum values and required fields of two schemas.
+/// Compares the types, enum values and required fields of two schemas.
 fn constraints(at: &str, old: &Value, new: &Value, direction: Direction) -> Vec<String> {
     let mut breaks = vec![];
     // The reader must accept every type that the writer may send, and get every field that it relies on.
@@ -234,7 +239,8 @@ fn constraints(at: &str, old: &Value, new: &Value, direction: Direction) -> Vec<
     breaks
 }
 
-/// At the top of a parameter or a request body, `null` only meant "optional": no server accepted it as a value.
+/// Removes `null` from the schema of a parameter or request body. At that level it only meant "optional": no
+/// server accepted it as a value.
 fn without_null(schema: &Value) -> Value {
     let mut schema = schema.clone();
     for keyword in ["type", "oneOf"] {
@@ -265,7 +271,7 @@ fn types(schema: &Value) -> Vec<&str> {
         .collect()
 }
 
-/// The items of the array `all` that the array `present` lacks.
+/// Returns the items of the array `all` that are not in the array `present`.
 fn missing<'a>(all: &'a Value, present: &'a Value) -> impl Iterator<Item = &'a Value> {
     items(all).filter(move |item| !items(present).any(|other| other == *item))
 }

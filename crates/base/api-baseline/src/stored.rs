@@ -1,7 +1,7 @@
-//! The fields that services store or send between their processes, read from the sources.
+//! Describes the types that services store or send between their processes, by parsing the sources.
 //!
-//! Such a type derives both `Serialize` and `Deserialize` without being in an OpenAPI document, or derives a protobuf
-//! `Message`. The types of its fields count too.
+//! A type counts as stored if it derives both `Serialize` and `Deserialize` without being in an OpenAPI
+//! document, or if it derives a protobuf `Message`. The types of its fields count as stored too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -17,7 +17,7 @@ use crate::unlisted::serde_option;
 /// Describes each stored type as `CRATE::Type`, with its fields and variants.
 ///
 /// # Errors
-/// When a source file cannot be read or parsed.
+/// Fails if a source file cannot be read or parsed.
 pub fn describe(root: &Path) -> Result<Facts> {
     let mut scanner = Scanner::default();
     for manifest in [
@@ -41,7 +41,7 @@ pub fn describe(root: &Path) -> Result<Facts> {
                 continue;
             }
             let source = crate::read(&file)?;
-            // Parsing takes most of the time.
+            // Parsing dominates the run time, so skip files that cannot contain such a type.
             let may_have_types = ["erialize", "Message", "Oneof"]
                 .iter()
                 .any(|word| source.contains(word));
@@ -53,13 +53,15 @@ pub fn describe(root: &Path) -> Result<Facts> {
     Ok(scanner.stored_types())
 }
 
+/// A struct or enum that derives a serde or protobuf trait.
 #[derive(Default)]
 struct Type {
     package: String,
     name: String,
+    /// Whether the type is stored in its own right, rather than only as a field of a stored type.
     is_root: bool,
     members: BTreeSet<String>,
-    /// Every identifier in the types of its fields.
+    /// Every identifier that appears in the types of the fields.
     mentions: BTreeSet<String>,
 }
 
@@ -85,7 +87,8 @@ impl Type {
     }
 }
 
-/// The name or protobuf tag on disk. A variant is written in snake case, so renaming it with `#[serde(rename)]` changes nothing.
+/// Returns the stored name or protobuf tag of a field or variant. Names are normalized to snake case, so
+/// renaming a variant while keeping its name with `#[serde(rename)]` is not reported as a change.
 fn stored_name(name: String, attributes: &[Attribute]) -> String {
     let prost = arguments(attributes, "prost");
     if let Some(tag) = prost.iter().find_map(|option| option.strip_prefix("tag = ")) {
@@ -112,7 +115,7 @@ struct Scanner {
 }
 
 impl Scanner {
-    /// `None` for a type that is not serialized.
+    /// Registers a type and returns its entry, or returns `None` if the type is not serialized.
     fn start(&mut self, name: &Ident, attributes: &[Attribute]) -> Option<&mut Type> {
         let derived = arguments(attributes, "derive");
         let derives = |name: &str| derived.iter().any(|found| found == name);
@@ -129,6 +132,7 @@ impl Scanner {
         self.types.last_mut()
     }
 
+    /// Returns the root types and every type that is reachable through their fields.
     fn stored_types(&self) -> Facts {
         let mut by_name: BTreeMap<&str, Vec<&Type>> = BTreeMap::new();
         for found in &self.types {
@@ -140,7 +144,7 @@ impl Scanner {
             for member in &stored.members {
                 facts.add(&format!("{}::{}", stored.package, stored.name), member);
             }
-            // Paths are not resolved, so every type of a mentioned name counts.
+            // Paths are not resolved, so every type with a referenced name is included.
             let mentioned = stored
                 .mentions
                 .iter()
@@ -161,7 +165,8 @@ impl Visit<'_> for Scanner {
     fn visit_item_struct(&mut self, item: &ItemStruct) {
         if let Some(found) = self.start(&item.ident, &item.attrs) {
             found.add_fields("", &item.fields);
-            // A client's private struct wraps a REST response, unless it has a format version.
+            // A private struct in a client crate only wraps a REST response and is not stored, unless it has
+            // a format version.
             let is_private = matches!(item.vis, Visibility::Inherited) && found.package.ends_with("-client");
             found.is_root &= !is_private || ["v", "version"].iter().any(|name| found.members.contains(*name));
         }

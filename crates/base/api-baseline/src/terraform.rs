@@ -1,10 +1,11 @@
-//! The Terraform provider's resources, data sources and attributes, from `tofu providers schema -json`.
+//! Describes the Terraform provider's resources, data sources and attributes, from the output of `tofu
+//! providers schema -json`.
 
 use serde_json::Value;
 
 use crate::Facts;
 
-/// Describes every provider in that command's output.
+/// Describes every provider in the output of `tofu providers schema -json`.
 #[must_use]
 pub fn describe(schemas: &Value) -> Facts {
     let mut facts = Facts::default();

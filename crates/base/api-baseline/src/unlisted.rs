@@ -1,7 +1,8 @@
-//! Interfaces that no schema lists, read from the sources: the CLI's own JSON output, routes and JSON outside OpenAPI,
-//! and hypervisor settings.
+//! Describes interfaces that have no schema, by parsing the sources: the CLI's own JSON output, routes and
+//! JSON outside OpenAPI, and hypervisor settings.
 //!
-//! The Rust names of these types are private, so compare with [`Facts::breaks_ignoring_names`].
+//! The Rust names of these types are private and may change, so compare the results with
+//! [`Facts::breaks_ignoring_names`].
 
 use std::path::Path;
 
@@ -57,7 +58,7 @@ pub const AREAS: [(&str, &[&str]); 5] = [
 /// Describes the serde types, `json!` objects and `.route` calls in these files and directories below `root`.
 ///
 /// # Errors
-/// When a source file cannot be read or parsed.
+/// Fails if a source file cannot be read or parsed.
 pub fn describe(root: &Path, sources: &[&str]) -> Result<Facts> {
     let mut scanner = Scanner::default();
     for source in sources {
@@ -74,7 +75,7 @@ pub fn describe(root: &Path, sources: &[&str]) -> Result<Facts> {
 struct Scanner {
     facts: Facts,
     file: String,
-    /// The `json!` objects seen in this file.
+    /// Number of `json!` calls seen so far in the current file.
     objects: usize,
 }
 
@@ -84,7 +85,7 @@ fn is_serde(attributes: &[Attribute]) -> bool {
         .any(|name| name == "Serialize" || name == "Deserialize")
 }
 
-/// The value of `#[serde(KEY = "VALUE")]`.
+/// Returns the value of `#[serde(KEY = "VALUE")]`.
 pub(crate) fn serde_option(attributes: &[Attribute], key: &str) -> Option<String> {
     let value = |option: &String| {
         Some(
@@ -150,6 +151,7 @@ impl Visit<'_> for Scanner {
         }
         self.objects += 1;
         let item = format!("{} json! {}", self.file, self.objects);
+        // Take every quoted string that is directly followed by a colon as an object key.
         let body = call.tokens.to_string().replace("\" :", "\":");
         let mut pieces = body.split("\":").collect::<Vec<_>>();
         pieces.pop();
@@ -171,7 +173,7 @@ impl Visit<'_> for Scanner {
     }
 }
 
-/// `get` and `post` for `get(a).post(b)`.
+/// Returns the HTTP methods of a route's handler, such as `get` and `post` for `get(a).post(b)`.
 fn http_methods(handler: &Expr) -> Vec<String> {
     match handler {
         Expr::Call(call) => vec![text(&call.func)],

@@ -1,4 +1,5 @@
-//! The current tree against the baseline, and planted breaks that show that each check can fail.
+//! Checks the current tree against the baseline of every release. The submodules also inject breaking
+//! changes, to show that each check can fail.
 //!
 //! The command lines are checked in the programs' own tests, and the configuration keys in `hearth-tests`.
 

@@ -1,4 +1,5 @@
-//! Each check gets a small interface, one change at a time, and must name the break.
+//! Tests that each compatibility check detects breaking changes. Every test modifies a small interface, one
+//! change at a time, and expects the check to name the break.
 
 use std::fs;
 use std::path::Path;
@@ -7,7 +8,8 @@ use api_baseline::{Facts, command_line, config, grpc, openapi, rust_api, terrafo
 use clap::{Arg, ArgAction, Command};
 use serde_json::{Value, json};
 
-/// `expected` is part of a break; empty means that the change is compatible.
+/// Asserts that one of `breaks` contains `expected`. If `expected` is empty, asserts that there are no
+/// breaks.
 #[track_caller]
 fn check(breaks: &[String], expected: &str) {
     assert_eq!(
@@ -21,7 +23,7 @@ fn check(breaks: &[String], expected: &str) {
     );
 }
 
-/// Applies each `(from, to, expected)` to a source file.
+/// Applies each edit `(from, to, expected)` to `source` in turn, and checks the breaks that are reported.
 fn check_edits(
     file: &str,
     source: &str,
@@ -110,7 +112,8 @@ fn rest_breaks_are_found() {
     let vms = "/paths/~1v1~1projects~1{project}~1vms";
     let schemas = "/components/schemas";
     let parameter = |required: bool| json!({"name": "zone", "in": "query", "required": required});
-    // Null removes the key; an array grows by the value.
+    // Each case edits one key: `null` removes it, and any other value is appended to an array or replaces the
+    // old value.
     for (pointer, key, value, expected) in [
         (format!("{vms}/get"), "parameters", parameter(false), ""),
         (

@@ -1,4 +1,5 @@
-//! The feature tables against the sources and the documentation.
+//! Checks that the feature tables match the stored types in the sources, and that the upgrade notes match the
+//! tables.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -1,5 +1,6 @@
-//! The REST clients read every response with one tolerant decoder (`hearth_service::rest::tolerance`). These tests
-//! read the clients' sources for the two ways around it: a type that hides its errors, and a call that parses by itself.
+//! The REST clients read every response with one tolerant decoder (`hearth_service::rest::tolerance`). These
+//! tests scan the clients' sources for the two ways to bypass it: a type that hides serde's errors from the
+//! decoder, and a call that parses its response directly.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -19,7 +20,8 @@ const SOURCES: [&str; 7] = [
     "crates/plasmavmc/plasmavmc-client/src",
 ];
 
-/// Types that the decoder cannot repair, and why that does no harm.
+/// Types for which the decoder cannot tolerate unknown fields or variants, each with the reason why that is
+/// harmless.
 const OPAQUE_TYPES: [(&str, &str); 10] = [
     ("Action", "the installer is strict"),
     ("Instruction", "the installer is strict"),
@@ -33,7 +35,7 @@ const OPAQUE_TYPES: [(&str, &str); 10] = [
     ("TokenSource", "stored"),
 ];
 
-/// Files that parse JSON by themselves, and what they parse.
+/// Files that parse JSON without the decoder, each with a description of what it parses.
 const OWN_PARSERS: [(&str, &str); 9] = [
     ("iam-client/src/feature_level.rs", "a stored record"),
     ("iam-client/src/http_client.rs", "OAuth's errors"),
@@ -62,7 +64,7 @@ fn files() -> Vec<PathBuf> {
     files
 }
 
-/// The items outside tests, without their documentation.
+/// Parses the items of a source file, leaving out tests and comments.
 fn items(source: &str) -> Vec<Item> {
     let code = source.lines().filter(|line| !line.trim_start().starts_with("//"));
     let mut items = syn::parse_file(&Vec::from_iter(code).join("\n")).unwrap().items;
@@ -74,7 +76,8 @@ fn text(tokens: &impl ToTokens) -> String {
     tokens.to_token_stream().to_string().replace(' ', "")
 }
 
-/// The name of a type that replaces or swallows serde's "unknown field" and "unknown variant", or has no stand-in.
+/// Returns the name of the type if the decoder cannot handle it: either it hides serde's "unknown field" and
+/// "unknown variant" errors, or it is an enum with data, for which the decoder has no placeholder value.
 fn opaque_type(item: &Item) -> Option<String> {
     let code = text(item).replace("try_from=\"String\"", "");
     let attributes = code

@@ -1,40 +1,42 @@
-//! What each service has changed since the previous release, and the feature level that each change needs.
+//! Tables of what each service has changed since the previous release, and of the feature level that each
+//! change needs.
 //!
 //! A cluster has one feature level. A new cluster starts at [`FeatureLevel::NEWEST`]; an upgraded one keeps its level until
 //! an administrator finalizes the upgrade. Until then, services store and send only what the previous release reads, so
 //! the cluster can roll back. This crate does not know where the level is stored.
 //!
-//! Entry points: [`Feature::require`] is the upgrade gate, [`unknown_to`] the rollback check, and [`upgrade_notes`] the
-//! documentation. All three read the [`tables`].
+//! Entry points: [`Feature::require`] gates a feature on the cluster's level, [`unknown_to`] checks whether a
+//! rollback is possible, and [`upgrade_notes`] generates the documentation. All three read the [`tables`].
 //!
-//! Invariants: levels only rise. Every stored field that the previous release lacks is in a row, which a test of
-//! `api-baseline` checks.
+//! Invariants: a cluster's level never decreases. Every stored field that the previous release lacks is
+//! listed in a table, which a test in `api-baseline` checks.
 
 use std::fmt::Write;
 
 pub mod tables;
 
-/// A release's set of formats and internal protocols.
+/// Identifies the set of storage formats and internal protocols that a release supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct FeatureLevel(pub u32);
 
 impl FeatureLevel {
-    /// The releases before the previous one. A cluster cannot roll back to them.
+    /// The level of all releases before the previous one. A cluster cannot roll back to them.
     pub const UNSUPPORTED: Self = Self(0);
-    /// Release 42771329, and a cluster that has stored no level.
+    /// The level of release 42771329, and of a cluster that has not stored a level.
     pub const PREVIOUS: Self = Self(1);
-    /// This build.
+    /// The level of this build.
     pub const NEWEST: Self = Self(2);
 
     const LABEL_PREFIX: &str = "feature-level/";
 
-    /// How a build states its level in a list of other names, where earlier builds state none.
+    /// Returns the label that a build adds to an existing list of names to advertise its level. Earlier
+    /// builds add none.
     #[must_use]
     pub fn label(self) -> String {
         format!("{}{}", Self::LABEL_PREFIX, self.0)
     }
 
-    /// The level of the build that has made such a list.
+    /// Returns the level advertised by a [`Self::label`] in `names`, or [`Self::PREVIOUS`] if there is none.
     pub fn from_labels<'a>(names: impl IntoIterator<Item = &'a str>) -> Self {
         let mut numbers = names
             .into_iter()
@@ -54,16 +56,17 @@ impl std::fmt::Display for FeatureLevel {
 /// A change since the previous release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Feature {
-    /// Its name in the rollback check.
+    /// The identifier that the rollback check reports.
     pub id: &'static str,
-    /// The cluster level from which it is used. [`FeatureLevel::PREVIOUS`] means that the previous release tolerates it.
+    /// The lowest cluster level at which the feature is used. [`FeatureLevel::PREVIOUS`] means that the
+    /// previous release tolerates it.
     pub level: FeatureLevel,
-    /// What it is, as a noun phrase.
+    /// A short description, as a noun phrase.
     pub summary: &'static str,
     /// What an administrator must know or do, in Markdown. Empty if there is nothing.
     pub note: &'static str,
-    /// What it stores or sends between processes: `CRATE::Type` for a new type, and `CRATE::Type.field` for a new field or
-    /// variant.
+    /// The data that the feature stores or sends between processes: `CRATE::Type` for a new type, and
+    /// `CRATE::Type.field` for a new field or variant.
     pub stored: &'static [&'static str],
 }
 
@@ -80,10 +83,11 @@ pub struct NotFinalized {
 }
 
 impl Feature {
-    /// Call this before the feature's first write. The level never falls, so the result cannot become wrong meanwhile.
+    /// Checks that the cluster's level allows this feature. Call it before the feature's first write. The
+    /// level never decreases, so a successful check stays valid.
     ///
     /// # Errors
-    /// If the cluster can still roll back to a build without this feature.
+    /// Fails if the cluster can still roll back to a build without this feature.
     pub fn require(&self, cluster: FeatureLevel) -> Result<(), NotFinalized> {
         if self.level <= cluster {
             return Ok(());
@@ -96,17 +100,18 @@ impl Feature {
     }
 }
 
-/// The features of all services.
+/// Returns the features of all services.
 pub fn all() -> impl Iterator<Item = &'static Feature> {
     tables::SERVICES.iter().flat_map(|(_, features)| *features)
 }
 
-/// The features that a cluster may have used and that a build lacks. Any of them prevents a rollback to that build.
+/// Returns the features that a cluster at level `cluster` may have used and that a build at level `build`
+/// lacks. Any of them prevents a rollback to that build.
 pub fn unknown_to(build: FeatureLevel, cluster: FeatureLevel) -> impl Iterator<Item = &'static Feature> {
     all().filter(move |feature| feature.require(cluster).is_ok() && feature.require(build).is_err())
 }
 
-/// The tables as Markdown.
+/// Renders the tables as one Markdown table.
 #[must_use]
 pub fn upgrade_notes() -> String {
     let mut text = "| service | change | takes effect | note |\n|---|---|---|---|\n".to_owned();

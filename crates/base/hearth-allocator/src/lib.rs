@@ -1,18 +1,20 @@
-//! The servers' memory allocator and its settings (decision 0014). It is a crate of its own so that it is optimised
-//! although `hearthd` is not.
+//! Sets jemalloc as the servers' global allocator and configures it (decision 0014). This is a separate crate
+//! so that it is compiled with optimisations even though `hearthd` is not.
 //!
 //! It does not know any service.
 //!
-//! Entry points: `use hearth_allocator as _;` in a program.
+//! Entry points: add `use hearth_allocator as _;` to a program.
 //!
-//! Invariants: no library depends on it.
+//! Invariants: only programs depend on this crate, never libraries.
 
-/// Requests are allocated on one thread and freed on another, which the C library's allocator is slow at.
+/// Memory for requests is allocated on one thread and freed on another, which is slow with the C library's
+/// allocator.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// A machine runs a dozen small servers: one arena for each core instead of four, and freed pages are returned within two
-/// seconds, by one thread. Set here and not in cargo's configuration, which `cargo install` does not read.
+/// jemalloc's options, tuned for a host that runs a dozen small servers: one arena per core instead of four,
+/// and one background thread that returns freed pages within two seconds. They are set here because `cargo
+/// install` does not read cargo's configuration.
 #[expect(unsafe_code, reason = "jemalloc finds its settings by this symbol name")]
 // SAFETY: jemalloc declares the symbol as a weak `const char *`; this is a thin pointer to a NUL-terminated string.
 #[unsafe(export_name = "_rjem_malloc_conf")]

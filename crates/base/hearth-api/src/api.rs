@@ -18,7 +18,9 @@ use crate::routes::Routes;
 use crate::rules::Exceptions;
 use crate::streams::Streams;
 
-/// A service's REST API.
+/// Builder for a service's REST API.
+///
+/// Methods that take `operations` select them by operation ID or by path prefix, unless stated otherwise.
 #[derive(Debug)]
 #[must_use]
 pub struct Api<S> {
@@ -28,7 +30,7 @@ pub struct Api<S> {
 }
 
 impl<S: Clone + Send + Sync + 'static> Api<S> {
-    /// Wraps `routes`.
+    /// Creates an API from `routes`. `title` and `description` go into the OpenAPI document.
     pub fn new(title: &str, description: &str, routes: OpenApiRouter<S>) -> Self {
         let (router, openapi) = routes.split_for_parts();
         Self {
@@ -38,37 +40,39 @@ impl<S: Clone + Send + Sync + 'static> Api<S> {
         }
     }
 
-    /// Sets the largest request body; a larger one gets 413. The default is 64 KiB.
+    /// Sets the maximum size of a request body. Larger requests get 413. The default is 64 KiB.
     pub const fn body_limit(mut self, bytes: usize) -> Self {
         self.conventions.exceptions.body_limit = Some(bytes as u64);
         self
     }
 
-    /// Gives some operations another limit. Here and below, they are named by ID or by the prefix of their path.
+    /// Overrides the body size limit for these operations.
     pub fn body_limit_of(mut self, operations: &'static [&'static str], bytes: u64) -> Self {
         self.conventions.exceptions.limits.push((operations, bytes));
         self
     }
 
-    /// Writes no audit record for these operations. The document gives the reason.
+    /// Disables audit records for these operations. `reason` is published in the OpenAPI document.
     pub fn unaudited(mut self, operations: &'static [&'static str], reason: &'static str) -> Self {
         self.conventions.exceptions.unaudited.push((operations, reason));
         self
     }
 
-    /// Treats these operations as streams. WebSockets, event streams and binary transfers need no mention.
+    /// Treats these operations as streams. WebSockets, event streams and binary transfers are detected
+    /// automatically.
     pub fn streams(mut self, operations: &'static [&'static str]) -> Self {
         self.conventions.exceptions.streams.push((operations, true));
         self
     }
 
-    /// Lets these operations write to Chainfire's reserve, so that they work in a nearly full store. Reads and deletions always may.
+    /// Lets these operations write to Chainfire's reserved space, so that they work when it is nearly full.
+    /// Reads and deletions are always allowed to.
     pub fn essential(mut self, operations: &'static [&'static str]) -> Self {
         self.conventions.exceptions.essential.push((operations, true));
         self
     }
 
-    /// Excepts these operations from an earlier [`Self::essential`].
+    /// Excludes these operations from an earlier call to [`Self::essential`].
     pub fn inessential(mut self, operations: &'static [&'static str]) -> Self {
         self.conventions.exceptions.essential.push((operations, false));
         self
@@ -80,14 +84,15 @@ impl<S: Clone + Send + Sync + 'static> Api<S> {
         self.unaudited(operations, "data plane")
     }
 
-    /// Lets `route` try these operations. Their handlers must have no effect but through the [`DryRunState`].
+    /// Enables dry runs of `operations`, given by ID, through the endpoint `route`. Their handlers must have
+    /// no side effects except through the [`DryRunState`].
     pub fn dry_runs(mut self, route: &'static [&'static str], operations: &'static [&'static str]) -> Self {
         self.conventions.exceptions.dry_runs = operations;
         self.unaudited(route, dry_run::AUDIT_EXEMPTION)
             .body_limit_of(route, dry_run::MAX_BODY_BYTES)
     }
 
-    /// What the handler of that route calls.
+    /// Returns the runner that the handler of the dry-run endpoint calls.
     pub fn into_dry_runner(mut self) -> DryRunner<S>
     where
         S: DryRunState,
@@ -96,7 +101,8 @@ impl<S: Clone + Send + Sync + 'static> Api<S> {
         DryRunner::new(self.router.layer(DefaultBodyLimit::disable()), routes)
     }
 
-    /// Marks the paths with this prefix as needing no bearer token. Without a caller they take no idempotency key.
+    /// Marks the paths with this prefix as needing no bearer token. They do not support idempotency keys,
+    /// because keys are scoped to an authenticated caller.
     pub fn public(mut self, prefix: &'static str) -> Self {
         self.conventions.public.push(prefix);
         self
@@ -115,12 +121,13 @@ impl<S: Clone + Send + Sync + 'static> Api<S> {
         self
     }
 
-    /// Wherever a response schema has `field`, a time since the Unix epoch, adds `name` with the same time in RFC 3339.
+    /// Adds a response field `name` next to every field `field`, which must hold a time since the Unix epoch.
+    /// The new field holds the same time in RFC 3339.
     pub fn timestamp(self, field: &'static str, unit: TimeUnit, name: &'static str) -> Self {
         self.derive(field, name, Conversion::Timestamp(unit))
     }
 
-    /// Wherever a response schema has `field`, adds `name` with the same value.
+    /// Adds a response field `name` with the same value next to every field `field`.
     pub fn alias(self, field: &'static str, name: &'static str) -> Self {
         self.derive(field, name, Conversion::Copy)
     }
@@ -140,20 +147,21 @@ impl<S: Clone + Send + Sync + 'static> Api<S> {
         self
     }
 
-    /// The OpenAPI document.
+    /// Returns the finished OpenAPI document.
     #[must_use]
     pub fn into_document(mut self) -> Value {
         document::finish(&mut self.document, &self.conventions);
         self.document
     }
 
-    /// The OpenAPI document as it is committed in `openapi/`.
+    /// Returns the OpenAPI document formatted as it is committed in `openapi/`.
     #[must_use]
     pub fn into_document_text(self) -> String {
         format!("{:#}\n", self.into_document())
     }
 
-    /// The router: the API, `/openapi.json`, and `others` (gRPC, health, static files) beside them.
+    /// Builds the router, which serves the API, `/openapi.json`, and the routes in `others` (gRPC, health,
+    /// static files).
     pub fn into_router(mut self, state: S, requests: RequestStore, others: Router) -> Router {
         let routes = document::finish(&mut self.document, &self.conventions);
         let api = self.router.with_state(state);
@@ -168,7 +176,7 @@ impl<S: Clone + Send + Sync + 'static> Api<S> {
     }
 }
 
-/// The part of [`Api::into_router`] that is compiled once for all services.
+/// The non-generic part of [`Api::into_router`], split out so that it is compiled only once for all services.
 fn assemble(
     api: Router,
     others: Router,
@@ -183,12 +191,12 @@ fn assemble(
     let handlers = api
         .route("/openapi.json", axum::routing::get(serve_document))
         .method_not_allowed_fallback(method_not_allowed)
-        // The frame applies each operation's own limit.
+        // The middleware enforces each operation's own limit, so axum only needs the largest.
         .layer(DefaultBodyLimit::max(
             usize::try_from(exceptions.largest_limit()).unwrap_or(usize::MAX),
         ))
         .merge(others)
-        // Last, because gRPC routes bring a fallback of their own.
+        // Set the fallback last, because the gRPC routes in `others` have a fallback of their own.
         .fallback(not_found);
     Frame {
         handlers,

@@ -1,7 +1,8 @@
-//! Response fields that are computed from others: RFC 3339 times and aliases.
+//! Response fields that are computed from other fields: RFC 3339 timestamps and aliases.
 //!
-//! They are added to the JSON and not to the client crates' structs, because a new field would break the struct
-//! literals of existing programs. The response's schema says where they go, so users' own JSON is never touched.
+//! They are added to the JSON rather than to the client crates' structs, because a new struct field would
+//! break the struct literals in existing programs. The response's schema determines where they are added, so
+//! user-supplied JSON is never modified.
 
 use std::time::Duration;
 
@@ -12,12 +13,10 @@ const COMBINATIONS: [&str; 3] = ["allOf", "anyOf", "oneOf"];
 /// The JSON Schema keywords for the elements of an array and the values of a map.
 const CONTAINERS: [&str; 2] = ["items", "additionalProperties"];
 
-/// The unit of a numeric time.
+/// The unit of a numeric time since the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TimeUnit {
-    /// Seconds since the Unix epoch.
     Seconds,
-    /// Milliseconds since the Unix epoch.
     Milliseconds,
 }
 
@@ -27,6 +26,7 @@ pub(crate) enum Conversion {
     Timestamp(TimeUnit),
 }
 
+/// A response field `name` that is computed from its sibling field `source`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DerivedField {
     pub(crate) source: &'static str,
@@ -60,22 +60,25 @@ impl DerivedField {
     }
 }
 
-/// One step of the walk through a response.
+/// One step of a plan for adding derived fields to a JSON value.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Step {
+    /// Adds the field to the current object.
     Add(DerivedField),
+    /// Applies the nested steps to the named field.
     Field(String, Vec<Step>),
-    /// Every element of an array or value of a map.
+    /// Applies the nested steps to every element of an array or every value of a map.
     Each(Vec<Step>),
 }
 
-/// Adds the derived fields to the schema at the JSON pointer `at` and to those it refers to, and returns the steps that
-/// add them to a value.
+/// Adds the derived fields to the schema at the JSON pointer `location` and to the schemas that it refers to.
+/// Returns the steps that add those fields to a value of that schema.
 pub(crate) fn plan(document: &mut Value, at: &str, fields: &[DerivedField]) -> Vec<Step> {
     plan_below(document, at, fields, &mut Vec::new())
 }
 
-/// `open` holds the schemas further up, which ends the walk in recursive types.
+/// Implements [`plan`]. `ancestors` holds the pointers of the enclosing schemas, which stops the recursion
+/// for recursive types.
 fn plan_below(document: &mut Value, at: &str, fields: &[DerivedField], open: &mut Vec<String>) -> Vec<Step> {
     let schema = document.pointer_mut(at).filter(|schema| schema.is_object());
     let Some(schema) = schema.filter(|_| !open.iter().any(|other| other == at)) else {
@@ -125,7 +128,8 @@ fn plan_below(document: &mut Value, at: &str, fields: &[DerivedField], open: &mu
     steps
 }
 
-/// Most schemas are plain values. The walk skips them, because it runs at every start of a server.
+/// Returns whether `schema` contains or refers to other schemas. Planning runs at every server start, so it
+/// skips those that do not, which are the majority.
 fn has_subschemas(schema: &Value) -> bool {
     let mut keywords = ["$ref", "properties"]
         .iter()
@@ -134,7 +138,7 @@ fn has_subschemas(schema: &Value) -> bool {
     keywords.any(|keyword| schema.get(keyword).is_some())
 }
 
-/// One segment of a JSON pointer (RFC 6901).
+/// Escapes one segment of a JSON pointer (RFC 6901).
 pub(crate) fn escape(segment: &str) -> String {
     segment.replace('~', "~0").replace('/', "~1")
 }

@@ -1,4 +1,5 @@
-//! Completes a service's OpenAPI document with the shared conventions, and derives the frame's routes from it.
+//! Completes a service's OpenAPI document with the shared conventions, and derives the middleware's route
+//! table from it.
 
 use axum::http::{Method, StatusCode};
 use hearth_types::{ErrorKind, ErrorReason};
@@ -19,16 +20,20 @@ const METHODS: [Method; 6] = [
     Method::DELETE,
 ];
 
-/// A service's exceptions and additions; see [`crate::Api`].
+/// The settings that a service has made through the [`crate::Api`] builder.
 #[derive(Debug, Default)]
 pub(crate) struct Conventions {
+    /// Path prefixes that need no bearer token.
     pub(crate) public: Vec<&'static str>,
+    /// Path prefixes that follow a foreign protocol.
     pub(crate) protocols: Vec<&'static str>,
+    /// Path prefixes whose responses get no derived fields.
     pub(crate) verbatim: Vec<&'static str>,
     pub(crate) derived: Vec<DerivedField>,
     pub(crate) exceptions: Exceptions,
 }
 
+/// Converts utoipa's document to JSON and fills in its `info` section.
 pub(crate) fn start(title: &str, description: &str, openapi: &utoipa::openapi::OpenApi) -> Value {
     let mut document = json!(openapi);
     document["info"] = json!({
@@ -40,7 +45,7 @@ pub(crate) fn start(title: &str, description: &str, openapi: &utoipa::openapi::O
     document
 }
 
-/// The path and method of every operation.
+/// Returns the path and method of every operation.
 pub(crate) fn operations(document: &Value) -> Vec<(String, Method)> {
     let paths = document["paths"].as_object().into_iter().flatten();
     paths
@@ -57,6 +62,7 @@ pub(crate) fn key_of(method: &Method) -> String {
     method.as_str().to_lowercase()
 }
 
+/// Adds the shared components, parameters and responses to `document`, and returns the route table.
 pub(crate) fn finish(document: &mut Value, conventions: &Conventions) -> Routes {
     add_components(&mut document["components"]);
     document["security"] = json!([{"bearer": []}]);
@@ -73,6 +79,7 @@ fn finish_operation(document: &mut Value, path: String, method: Method, conventi
     let public = is_in(&conventions.public);
     let foreign = is_in(&conventions.protocols);
     let resource = resource_of(&document["paths"], &path);
+    // A POST creates a resource if its path is a collection, that is, if a path `PATH/{id}` exists too.
     let member = format!("{path}/{{");
     let mut paths = document["paths"].as_object().into_iter().flatten();
     let creates = method == Method::POST && paths.any(|(other, _)| other.starts_with(&member));
@@ -123,8 +130,8 @@ fn finish_operation(document: &mut Value, path: String, method: Method, conventi
     }
 }
 
-/// The resource that a mutation changes: its own path, or the nearest parent with a GET if the path ends in an action or
-/// a part, such as `/stop`.
+/// Finds the resource whose ETag guards a mutation: the mutation's own path if it has a GET, or else the
+/// nearest parent with a GET if the path ends in an action or sub-resource, such as `/stop`.
 fn resource_of(paths: &Value, mut path: &str) -> Precondition {
     let mut trailing = 0;
     while paths[path].get("get").is_none() {
@@ -139,7 +146,8 @@ fn resource_of(paths: &Value, mut path: &str) -> Precondition {
     Precondition::Resource(trailing)
 }
 
-/// Summaries are titles, without a full stop; OpenAPI requires a description of every response.
+/// Removes the full stop from the summary, which is a title, and fills in missing response descriptions,
+/// which OpenAPI requires.
 fn tidy_prose(operation: &mut Value) {
     if let Some(Value::String(summary)) = operation.get_mut("summary") {
         summary.truncate(summary.trim_end_matches('.').len());
@@ -158,7 +166,7 @@ fn tidy_prose(operation: &mut Value) {
     }
 }
 
-/// Adds the error responses and the ETag header. Returns the statuses of success.
+/// Adds the error responses and the `ETag` header. Returns the 2xx statuses that have a JSON body.
 fn finish_responses(responses: &mut Value, method: &Method) -> Vec<String> {
     responses["4XX"]["description"] = "Client error".into();
     responses["5XX"]["description"] = "Server error".into();

@@ -1,6 +1,8 @@
-//! Dry runs: a sequence of requests goes through a service's real handlers, on a state whose writes stay in memory.
+//! Dry runs: a sequence of requests is sent through a service's real handlers, on a copy of its state whose
+//! writes stay in memory.
 //!
-//! A dry run has a route of its own and is not an option of each request, which an older server could ignore.
+//! A dry run has its own endpoint instead of being an option of each request, because an older server could
+//! ignore the option and make the change.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -32,15 +34,16 @@ use crate::guard::{origin, oversized};
 use crate::request_store::RequestStore;
 use crate::routes::Routes;
 
-/// The largest body of a dry run.
+/// Maximum size of the request body of a dry run.
 pub(crate) const MAX_BODY_BYTES: u64 = 8 << 20;
-/// Why a dry run has no audit record of its own.
+/// The published reason why a dry run has no audit record of its own.
 pub(crate) const AUDIT_EXEMPTION: &str = "a dry run changes nothing; each denied request in it is recorded";
 const MAX_REQUESTS: usize = 256;
+/// Maximum total size of all response bodies in one dry run.
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
-/// Dry runs of one process at a time. Others wait.
+/// Maximum number of dry runs that one process executes at a time. Further ones wait.
 const MAX_CONCURRENT: usize = 4;
-/// Of these dry runs of one caller, one runs at a time.
+/// Maximum number of dry runs that one caller may have in progress. They are executed one at a time.
 const MAX_PER_CALLER: usize = 8;
 const TIMEOUT: Duration = Duration::from_secs(25);
 
@@ -69,7 +72,7 @@ struct DryRunRequest {
 /// What the requests would return now. IDs, nodes and addresses that the server chooses differ in a real request.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct DryRunResult {
-    /// One for each request. A refused request does not stop the later ones.
+    /// One response for each request. A refused request does not stop the later ones.
     responses: Vec<DryRunResponse>,
 }
 
@@ -84,12 +87,13 @@ struct DryRunResponse {
     body: Option<Value>,
 }
 
-/// A service's state that has a copy for dry runs.
+/// Service state that can be copied for a dry run.
 pub trait DryRunState: Clone + Send + Sync + 'static {
-    /// The state on [`chainfire_client::Client::for_dry_run`], with its own copy of each cache that handlers write to.
+    /// Returns a copy of the state that uses [`chainfire_client::Client::for_dry_run`] and has its own copy
+    /// of every cache that handlers write to.
     fn for_dry_run(&self) -> BoxFuture<'_, Result<Self, ApiError>>;
 
-    /// Does in that copy what nodes and background tasks would do after a request.
+    /// Applies to the copy the changes that nodes and background tasks would make after a request.
     fn settle(&self) -> BoxFuture<'_, Result<(), ApiError>>;
 }
 
@@ -112,6 +116,8 @@ impl<S: DryRunState> DryRunner<S> {
         }
     }
 
+    /// Returns the lock that serializes the caller's dry runs. Every dry run in progress holds a reference to
+    /// it, so the reference count enforces `MAX_PER_CALLER`.
     async fn turn_of(&self, ctx: &OpContext) -> Result<Arc<Mutex<()>>, ApiError> {
         let mut turns = self.turns.lock().await;
         turns.retain(|_, turn| Arc::strong_count(turn) > 1);
@@ -123,10 +129,10 @@ impl<S: DryRunState> DryRunner<S> {
         Ok(Arc::clone(turn))
     }
 
-    /// Tries the requests with the credentials of `caller`.
+    /// Runs the requests with the credentials of `caller`.
     ///
     /// # Errors
-    /// The dry run is malformed or exceeds a limit.
+    /// Fails if the dry run is malformed or exceeds a limit.
     pub async fn run(
         &self,
         state: &S,
@@ -171,12 +177,14 @@ impl<S: DryRunState> DryRunner<S> {
             }
             Ok(DryRunResult { responses })
         };
-        // The span marks what handlers log, at every level.
+        // An error-level span is enabled at every log level, so all that the handlers log is marked as a dry
+        // run.
         let result = tokio::time::timeout(TIMEOUT, work.instrument(tracing::error_span!("dry_run"))).await;
         result.map_err(|_| exceeded(ErrorKind::DeadlineExceeded, "timed out"))?
     }
 }
 
+/// Sends one request of a dry run to its handler, and writes an audit record if the request is denied.
 async fn call(handlers: &Router, routes: &Routes, caller: &Parts, request: Request<String>) -> Response {
     let method = request.method();
     let path = request.uri().path();
@@ -205,7 +213,7 @@ async fn call(handlers: &Router, routes: &Routes, caller: &Parts, request: Reque
         return response;
     };
     let access = RequestAccess::default();
-    // The handler reports a failure.
+    // Ignore an authentication failure here, because the handler reports it.
     let _ = access.observe(async { (store.authenticate)(caller) }).await;
     let project =
         target::project(&route.template, request.uri().path()).and_then(|name| access.project_named(&name));
@@ -213,7 +221,7 @@ async fn call(handlers: &Router, routes: &Routes, caller: &Parts, request: Reque
     if let Some(name) = name {
         record.created().get_or_init(|| name);
     }
-    // The record is not the current one, so no handler commits it as a success.
+    // `record` is not installed as the task's current audit call, so no handler can commit it as a success.
     let Ok(response) = access.observe(handlers.clone().oneshot(request)).await;
     record.finish_dry_run(response.status()).await;
     response

@@ -1,7 +1,9 @@
 //! ETags and `If-Match` (RFC 9110 section 13.1.1).
 //!
-//! The ETag of a resource is the digest of its GET response, unless the handler sets one. Conditional updates of one
-//! resource exclude each other by a lock in Chainfire. An update without `If-Match` takes no lock.
+//! The ETag of a resource is the digest of its GET response, unless the handler sets one. Conditional updates
+//! of a resource are serialized by a lock in Chainfire, which is held from reading the current ETag until the
+//! handler returns. Without the lock, two updates could both pass the check against the same ETag. An update
+//! without `If-Match` takes no lock.
 
 use std::time::Duration;
 
@@ -19,14 +21,16 @@ use tokio::time::Instant;
 use crate::request_store::RequestStore;
 use crate::routes::Precondition;
 
-/// How long the lock of a crashed server lasts. Longer than any update takes.
+/// Lifetime of the lock's lease, which releases the lock of a crashed server. It is longer than any update
+/// takes.
 const LOCK_TTL_S: i64 = 60;
-/// How long a request waits for the lock, and how often it tries.
+/// How long a request waits for the lock.
 const LOCK_WAIT: Duration = Duration::from_secs(10);
 const LOCK_POLL: Duration = Duration::from_millis(50);
 
-/// The ETag of the settings of a resource. A GET handler whose response also holds status, such as a last-seen time,
-/// sets this as its `ETag` header, so that only a change of the settings fails an `If-Match`.
+/// Computes an ETag from a resource's settings only. A GET handler whose response also contains status, such
+/// as a last-seen time, sets this as its `ETag` header, so that only a change of the settings fails an
+/// `If-Match`.
 pub fn etag_of(settings: &impl Serialize) -> HeaderValue {
     of_bytes(&serde_json::to_vec(settings).unwrap_or_default())
 }
@@ -36,7 +40,8 @@ pub(crate) fn of_bytes(bytes: &[u8]) -> HeaderValue {
     HeaderValue::try_from(tag).unwrap_or_else(|_| unreachable!("hexadecimal digits are a valid header value"))
 }
 
-/// The response to a request whose `If-Match` does not hold for `current`, the response to a GET of its resource.
+/// Evaluates the request's `If-Match` against `current`, the response to a GET of its resource. Returns the
+/// error response to send, or `None` if the precondition holds.
 pub(crate) fn failure(request: &Parts, current: Response) -> Option<Response> {
     let changed = |message| {
         let error = ApiError::new(ErrorKind::FailedPrecondition, message).reason(ErrorReason::EtagMismatch);
@@ -66,13 +71,15 @@ pub(crate) fn failure(request: &Parts, current: Response) -> Option<Response> {
     changed("`If-Match` failed: the resource has changed")
 }
 
-/// The right to update one resource conditionally.
+/// A lock in Chainfire that serializes the conditional updates of one resource.
 pub(crate) struct Lock {
     lease: Lease,
     resource: Uri,
 }
 
 impl Lock {
+    /// Locks the resource that `request` changes. The caller is authenticated first, so that unauthenticated
+    /// requests cannot write to Chainfire.
     pub(crate) async fn acquire(
         store: &RequestStore,
         request: &Parts,
@@ -123,7 +130,7 @@ impl Lock {
         .hint("retry later"))
     }
 
-    /// A GET of the resource with the credentials of `request`.
+    /// Builds a GET request for the locked resource, with the credentials of `request`.
     pub(crate) fn read_request(&self, request: &Parts) -> Request {
         let mut parts = request.clone();
         parts.method = Method::GET;

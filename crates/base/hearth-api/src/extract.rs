@@ -1,4 +1,5 @@
-//! Extractors whose rejections have the error body of every other failure.
+//! Wrappers around axum's extractors that reject invalid input with an [`ApiError`], so that the response has
+//! the same body as every other error.
 
 use axum::body::Bytes;
 use axum::extract::{FromRequest, FromRequestParts, Request};
@@ -33,7 +34,8 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Json<T> {
 
 impl<T: Serialize> IntoResponse for Json<T> {
     fn into_response(self) -> Response {
-        // Not `axum::Json`: its own writer would compile a second serializer for every type that is also stored.
+        // Avoid `axum::Json`: it uses its own writer type, which would instantiate a second serializer for
+        // every type that is also stored.
         json_response(serde_json::to_vec(&self.0))
     }
 }
@@ -49,7 +51,7 @@ fn json_response(body: serde_json::Result<Vec<u8>>) -> Response {
     }
 }
 
-/// A JSON request body that may be empty, which means `T::default()`.
+/// A JSON request body that may be empty. An empty body yields `T::default()`.
 #[derive(Debug)]
 pub struct OptionalJson<T>(pub T);
 

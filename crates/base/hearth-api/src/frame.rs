@@ -1,5 +1,6 @@
-//! The way of a request: the size limit, the audit record and the stream limits, idempotency, the precondition, the handler,
-//! then derived fields and the ETag.
+//! The middleware that every REST request passes through. In order, it applies the body size limit, the audit
+//! record, the stream limits, the idempotency key and the `If-Match` precondition. It then calls the handler,
+//! and adds derived fields and the ETag to the response.
 
 use std::sync::Arc;
 
@@ -25,22 +26,25 @@ use crate::rules::{Selection, select};
 use crate::streams::{OpenStream, Streams};
 use crate::{derived, etag, idempotency};
 
-/// The largest body for a path that is not in the document, such as SCIM's.
+/// Maximum body size for paths that are not in the OpenAPI document, such as SCIM's.
 const MAX_UNDOCUMENTED_BYTES: u64 = 1 << 20;
 
+/// Wraps a service's handlers and applies the API conventions to each request.
 #[derive(Debug)]
 pub(crate) struct Frame {
     pub(crate) handlers: Router,
     pub(crate) routes: Routes,
     pub(crate) requests: RequestStore,
     pub(crate) body_limit: u64,
-    /// The exceptions, for paths that are not in the document.
+    /// Body limit overrides. They are looked up here only for paths that are not in the OpenAPI document.
     pub(crate) limits: Vec<(Selection, u64)>,
     pub(crate) streams: Streams,
 }
 
 impl Frame {
-    /// The frame stands in front of the router and not inside it, because a precondition needs a second, unrouted request.
+    /// Returns a router that sends every request to the middleware. The middleware wraps the handlers' router
+    /// instead of being a layer inside it, because checking a precondition needs a second request, which must
+    /// be routed too.
     pub(crate) fn into_router(self) -> Router {
         let frame = Arc::new(self);
         Router::new().fallback(async move |request: Request| frame.serve(request).await)
@@ -71,7 +75,8 @@ impl Frame {
             }
             return self.serve_guarded(route, request).await;
         }
-        // In a task of its own, so that a client that disconnects leaves no lock and no unfinished record behind.
+        // The request takes a lock or creates an idempotency record. Run it in its own task, so that a client
+        // disconnect cannot cancel it and leave the lock held or the record unfinished.
         let (sender, receiver) = tokio::sync::oneshot::channel();
         let frame = self.clone();
         let work = async move {
@@ -90,10 +95,11 @@ impl Frame {
 
     fn route_of(&self, request: &Request) -> Option<&Route> {
         let find = |method| self.routes.find(method, request.uri().path());
-        // The router gives HEAD to the handler of GET.
+        // axum serves HEAD with the GET handler, so use the GET route for it.
         find(request.method()).or_else(|| find(&Method::GET).filter(|_| request.method() == Method::HEAD))
     }
 
+    /// Serves the request at most once per idempotency key, replaying the stored response to a retry.
     #[hearth_service::boxed]
     pub(crate) async fn serve_once(
         &self,
@@ -120,6 +126,7 @@ impl Frame {
         }
     }
 
+    /// Serves the request if its `If-Match` header, when present, matches the resource's current ETag.
     async fn serve_conditionally(&self, route: &Route, request: Request) -> Response {
         let Some(resource) = resource_to_check(route, request.headers()) else {
             return self.handle(route, request).await;
@@ -141,10 +148,11 @@ impl Frame {
         response
     }
 
-    /// Runs the handler and completes a successful JSON response.
+    /// Runs the handler, and adds the ETag and derived fields to a successful JSON response.
     async fn handle(&self, route: &Route, request: Request) -> Response {
         let is_verbatim = route.foreign || request.method() != route.method;
-        // A POST starts something, which its handler must get the chance to end.
+        // A stream's handler is cancelled when the caller's access is revoked. POST handlers are exempt,
+        // because they start work that they must get the chance to clean up.
         let stream = request
             .extensions()
             .get::<OpenStream>()
@@ -200,12 +208,15 @@ fn is_keyed(route: &Route, headers: &HeaderMap) -> bool {
     route.idempotent && headers.contains_key(IDEMPOTENCY_KEY)
 }
 
+/// Returns the precondition that the middleware must check, or `None` if the request has no `If-Match` or the
+/// handler checks it.
 fn resource_to_check(route: &Route, headers: &HeaderMap) -> Option<Precondition> {
     (route.precondition != Precondition::Handler && headers.contains_key(header::IF_MATCH))
         .then_some(route.precondition)
 }
 
-/// The head and the body of a response that is already in memory; a streamed one is given back.
+/// Splits a response whose body is already in memory into its head and bytes. `Err` holds the response to
+/// send instead: the original if it is streamed, or an error if its body cannot be read.
 pub(crate) async fn buffer(
     response: Response,
 ) -> Result<(axum::http::response::Parts, Bytes), Box<Response>> {

@@ -1,4 +1,5 @@
-//! Applies a route's [`crate::rules::Rules`] to one request.
+//! Enforces a route's [`crate::rules::Rules`] on a request: its body size limit, audit record and stream
+//! limits.
 
 use std::net::SocketAddr;
 
@@ -17,6 +18,7 @@ use crate::frame::{Frame, buffer};
 use crate::request_body::{Cut, GuardedBody, SMALL_BYTES, declared_length, too_large, too_large_message};
 use crate::routes::Route;
 
+/// Returns the 413 response for `route`, in the error format of its protocol.
 pub(crate) fn oversized(route: &Route) -> Response {
     let limit = route.rules.body_limit;
     if route.rules.foreign_errors {
@@ -50,12 +52,13 @@ pub(crate) fn origin(route: &Route, request: &Request, project: Option<ProjectRe
     }
 }
 
+/// Returns the error for a request that succeeded but whose audit record could not be stored in time.
 fn unrecorded(route: &Route) -> ApiError {
     if route.method.is_safe() {
         return ApiError::new(ErrorKind::Unavailable, "cannot store the request's audit record")
             .hint("retry; `hearth status` shows whether Chainfire is available");
     }
-    // Not `Unavailable`, which clients retry.
+    // Avoid `Unavailable`: clients retry on it, and the change has already been made.
     ApiError::new(
         ErrorKind::DeadlineExceeded,
         "the change was made, but its audit record is not stored yet",
@@ -63,7 +66,8 @@ fn unrecorded(route: &Route) -> ApiError {
     .hint("`hearth status` shows whether Chainfire is available")
 }
 
-/// Notes the name of what a request creates, so that a refusal has it too.
+/// Reads the name of the new resource from the request body into the audit record, so that it is logged even
+/// if the request is refused. Large bodies and unauthenticated requests are skipped.
 async fn note_name(request: Request) -> Result<Request, ApiError> {
     let is_small = declared_length(&request).is_some_and(|bytes| bytes <= SMALL_BYTES);
     let Some(call) = audit::current().filter(|call| is_small && call.access().actor().is_some()) else {
@@ -79,6 +83,7 @@ async fn note_name(request: Request) -> Result<Request, ApiError> {
     Ok(Request::from_parts(parts, Body::from(body)))
 }
 
+/// Reads a name or ID that the server has generated from the response body into the audit record.
 async fn note_generated_name(call: &AuditedCall, response: Response) -> Response {
     let (head, body) = match buffer(response).await {
         Ok(buffered) => buffered,
@@ -91,7 +96,9 @@ async fn note_generated_name(call: &AuditedCall, response: Response) -> Response
 }
 
 impl Frame {
-    /// Identifies the caller on a policy that is recent enough to know it and the path's project. The handler reports a failure.
+    /// Authenticates the caller. If the policy snapshot does not know the credential or the project in the
+    /// path yet, it is refreshed and authentication is repeated. A failure is ignored here, because the
+    /// handler reports it.
     pub(crate) async fn authenticate(&self, route: &Route, request: Request) -> (RequestAccess, Request) {
         let (parts, body) = request.into_parts();
         let attempt = || async {
@@ -111,6 +118,8 @@ impl Frame {
         (access, Request::from_parts(parts, body))
     }
 
+    /// Serves a request with its body limit enforced, and writes its audit record. A success is returned only
+    /// once the record is stored; see [`AuditedCall::finish`].
     #[hearth_service::boxed]
     pub(crate) async fn serve_guarded(&self, route: &Route, request: Request) -> Response {
         let (access, request) = self.authenticate(route, request).await;
@@ -138,7 +147,7 @@ impl Frame {
         let mut response = call.observe(work).await;
         let status = response.status();
         if status == StatusCode::TEMPORARY_REDIRECT {
-            // By the server that it is sent to.
+            // The server that the client is redirected to records the request.
             call.mark_recorded();
         }
         if route.creates && status == StatusCode::CREATED && call.created().get().is_none() {
@@ -151,6 +160,7 @@ impl Frame {
         }
     }
 
+    /// Checks the caller's limits on pending audit records and open streams, and then serves the request.
     async fn serve_admitted(
         &self,
         route: &Route,

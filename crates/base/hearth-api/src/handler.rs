@@ -1,4 +1,5 @@
-//! One type for all handlers, so that axum's and tower's layers are compiled once per service, not once per route.
+//! A single type for all handlers, so that axum's and tower's layers are compiled once per service instead of
+//! once per route.
 
 use std::sync::Arc;
 
@@ -23,7 +24,7 @@ impl<S> std::fmt::Debug for BoxedHandler<S> {
 }
 
 impl<S: Clone + Send + Sync + 'static> BoxedHandler<S> {
-    /// Wraps an `async fn`. axum already boxes its future, so a request allocates nothing more.
+    /// Wraps an `async fn`. axum already boxes the handler's future, so this adds no allocation per request.
     pub fn new<T>(handler: impl Handler<T, S, Future = ResponseFuture>) -> Self {
         Self(Arc::new(move |request, state| {
             handler.clone().call(request, state)
@@ -52,7 +53,8 @@ impl<S: Clone + Send + Sync + 'static> Handler<Self, S> for BoxedHandler<S> {
     }
 }
 
-/// The handlers of one path, for `OpenApiRouter::routes`: `utoipa_axum::routes!` with each in a [`BoxedHandler`].
+/// Groups the handlers of one path for `OpenApiRouter::routes`. Like `utoipa_axum::routes!`, but wraps each
+/// handler in a [`BoxedHandler`].
 #[macro_export]
 macro_rules! routes {
     ($($handler:path),+ $(,)?) => {{

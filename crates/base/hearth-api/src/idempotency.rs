@@ -6,7 +6,8 @@
 //!    └──────4xx────────┘                            nothing was changed, so a retry runs again
 //! ```
 //!
-//! A server that dies leaves `Running`, which a retry treats as `Unknown` after waiting.
+//! If a server crashes during a request, its record stays `Running`. A retry waits for it, and then treats it
+//! as `Unknown`.
 
 use std::time::Duration;
 
@@ -37,11 +38,11 @@ pub(crate) const KEY_PATTERN: &str = "^[A-Za-z0-9_-]+$";
 const VERSION: u32 = 1;
 const FORMAT: Format = Format::new("the idempotency record", VERSION);
 pub(crate) const RETENTION_S: i64 = 24 * 3600;
-/// The largest response body that is stored.
+/// Maximum size of a response body that is stored for replay.
 const MAX_STORED_BYTES: usize = 512 << 10;
-/// The most of a request body that is read before the handler has checked the caller's permissions.
+/// Maximum number of request bytes that are buffered before the handler has checked the caller's permissions.
 const MAX_BUFFERED_BYTES: usize = 4 << 20;
-/// How long a retry waits for the first request to finish, and how often it checks.
+/// How long a retry waits for the first request to finish.
 const WAIT: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(50);
 
@@ -76,10 +77,12 @@ impl<S: Send + Sync> FromRequestParts<S> for IdempotencyKey {
     }
 }
 
+/// The record that is stored in Chainfire for each idempotency key.
 #[derive(Serialize, Deserialize)]
 struct Record {
     version: u32,
-    /// A keyed digest of the request.
+    /// A keyed digest of the request's method, path, query and body, which detects reuse of the key for
+    /// another request.
     request: String,
     state: State,
 }
@@ -100,7 +103,8 @@ struct StoredResponse {
     body: String,
 }
 
-/// What is derived from the seal key, the caller and the idempotency key. Only digests made with it are stored.
+/// A key derived from the seal key, the caller and the idempotency key. The record's name, the request digest
+/// and the response's encryption key are derived from it. The idempotency key itself is never stored.
 struct Secret(hmac::Key);
 
 impl Secret {
@@ -110,6 +114,8 @@ impl Secret {
         Self(hmac::Key::new(HMAC_SHA256, secret.as_ref()))
     }
 
+    /// Computes an HMAC of `fields`. Each field is prefixed with its length, so that different lists cannot
+    /// collide.
     fn derive(&self, fields: &[&[u8]]) -> hmac::Tag {
         let mut context = hmac::Context::with_key(&self.0);
         for field in fields {
@@ -156,13 +162,15 @@ impl Secret {
     }
 }
 
+/// The result of looking up a request's idempotency key.
 pub(crate) enum Start {
-    /// The request is to be run, and its response given to the claim.
+    /// The key is new. The caller must run the request and pass its response to [`Claim::finish`].
     First(Box<Claim>, Box<Request>),
+    /// The key was used before, and this is the stored response.
     Replay(Response),
 }
 
-/// The record of one request.
+/// A request's claim on its idempotency record.
 pub(crate) struct Claim {
     table: Table<Record>,
     name: String,
@@ -173,6 +181,7 @@ pub(crate) struct Claim {
     budget: RecordBudget,
 }
 
+/// Authenticates the caller, and either claims the request's idempotency key or returns the stored response.
 pub(crate) async fn begin(
     store: &RequestStore,
     upload: bool,
@@ -184,7 +193,7 @@ pub(crate) async fn begin(
     let caller = (store.authenticate)(&parts)?;
     let key = IdempotencyKey::parse(&parts.headers)?.0.unwrap_or_default();
     let size = body.size_hint().exact();
-    // A large upload is identified by its length: it is never held in memory.
+    // A large upload is identified by its length alone, so that it is never held in memory.
     let (content, body) = if upload && size.is_none_or(|size| size > body_limit) {
         (format!("{size:?}").into(), body)
     } else {
@@ -213,7 +222,8 @@ pub(crate) async fn begin(
     })
 }
 
-/// What identifies a body, and the body again: all of it, or beyond `limit` its beginning and its length.
+/// Returns the bytes that identify a body, and an equivalent body for the handler. A body of up to `limit`
+/// bytes is identified by its whole content, and a larger one by its first `limit` bytes and its length.
 async fn fingerprint(body: Body, limit: usize) -> Result<(Bytes, Body), ApiError> {
     let size = body.size_hint().exact();
     let mut rest = body.into_data_stream();
@@ -231,7 +241,8 @@ async fn fingerprint(body: Body, limit: usize) -> Result<(Bytes, Body), ApiError
 }
 
 impl Claim {
-    /// Creates the record, or returns the response of the request that has.
+    /// Creates the record and returns `None`. If an earlier request has created it, waits for that request
+    /// and returns its response.
     async fn acquire(&mut self) -> Result<Option<Response>, ApiError> {
         let conflict = |message: &str, hint: &str| ApiError::new(ErrorKind::Conflict, message).hint(hint);
         let unknown = || {
@@ -263,6 +274,8 @@ impl Claim {
         Err(unknown())
     }
 
+    /// Creates the record in the state `Running` if it does not exist. Returns `false` if another request
+    /// created it first, so only one of several concurrent requests runs.
     async fn create(&mut self) -> Result<bool, TableError> {
         let lease = self.table.client().lease_grant(RETENTION_S).await?;
         let put = self
@@ -274,7 +287,8 @@ impl Claim {
             self.lease = Some(lease);
             return Ok(true);
         }
-        // This also removes a record whose acknowledgement was lost. If it fails, the lease expires.
+        // Revoking the lease also deletes the record if it was written but the acknowledgement was lost. If
+        // the revocation fails, the lease expires by itself.
         let _ = lease.revoke().await;
         Ok(outcome?.succeeded)
     }
@@ -287,7 +301,7 @@ impl Claim {
         }
     }
 
-    /// Stores the outcome, and returns the response whether or not that works.
+    /// Stores the request's outcome. Returns the response even if storing fails.
     pub(crate) async fn finish(self, response: Response) -> Response {
         let status = response.status();
         let (state, response) = if status.is_client_error() {
@@ -311,6 +325,7 @@ impl Claim {
         response
     }
 
+    /// Writes the record's final state, or deletes the record if `state` is `None`.
     async fn store(&self, state: Option<State>) -> Result<(), TableError> {
         let lease = self.lease.as_ref().map_or(0, Lease::id);
         let client = self.table.client();
@@ -324,7 +339,7 @@ impl Claim {
                 let evicted = self.budget.add(&self.tenant, lease, bytes);
                 let put = self.table.put_op(&self.name, &self.record(state), lease)?;
                 client.txn(Txn::new().then([put])).await?;
-                // They may have expired already.
+                // Ignore errors, because the evicted leases may have expired already.
                 futures::future::join_all(evicted.into_iter().map(|lease| client.lease_revoke(lease))).await;
             }
             None => client.lease_revoke(lease).await?,

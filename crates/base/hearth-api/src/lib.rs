@@ -1,11 +1,11 @@
-//! The conventions of every REST API: extractors, paging, errors, times, idempotency keys, ETags, size limits, audit records,
-//! the end of streams at a revocation, and the OpenAPI document.
+//! Conventions shared by every REST API: extractors, paging, errors, timestamps, idempotency keys, ETags,
+//! size limits, audit records, closing streams when access is revoked, and the OpenAPI document.
 //!
-//! What it does not know: any service's resources or permissions. What it does for a route follows from the route's
-//! OpenAPI operation, so the document and the behaviour cannot disagree.
+//! This crate does not know any service's resources or permissions. Its behaviour for a route is derived from
+//! the route's OpenAPI operation, so the document and the behaviour cannot disagree.
 //!
-//! Entry points: [`Api`] wraps a service's routes; handlers use [`Json`], [`OptionalJson`], [`Form`], [`Query`],
-//! [`Path`] and [`ListQuery`]; [`lint`] checks the document in a test.
+//! Entry points: [`Api`] wraps a service's routes; handlers use [`Json`], [`OptionalJson`], [`Form`],
+//! [`Query`], [`Path`] and [`ListQuery`]; [`lint`] checks the document in a test.
 //!
 //! ```text
 //! fn api() -> Api<App> {
@@ -20,12 +20,12 @@
 //! ```
 //!
 //! Invariants:
-//! - a mutation with an idempotency key runs at most once for its caller, on whichever server it arrives;
-//! - of concurrent updates with the same `If-Match`, at most one changes the resource;
-//! - nothing is written to Chainfire for a request that fails authentication;
-//! - a change is acknowledged only once its audit record is in Chainfire, unless Chainfire is full;
-//! - an operation that declares `Idempotency-Key` or `If-Match` itself, and every route of a foreign protocol, is
-//!   left to its handler.
+//! - A mutation with an idempotency key runs at most once per caller, whichever server receives it.
+//! - If several concurrent updates carry the same `If-Match`, at most one changes the resource.
+//! - Nothing is written to Chainfire for a request that fails authentication.
+//! - A change is acknowledged only once its audit record is in Chainfire, unless Chainfire is full.
+//! - If an operation declares `Idempotency-Key` or `If-Match` itself, or belongs to a foreign protocol, its
+//!   handler is responsible for those headers.
 
 mod api;
 pub mod audit;
@@ -59,5 +59,5 @@ pub use request_body::too_large;
 pub use request_store::RequestStore;
 pub use streams::OpenStream;
 
-/// The pattern of a [`hearth_types::Name`], for schemas.
+/// The regular expression that a [`hearth_types::Name`] matches, for use in schemas.
 pub const NAME_PATTERN: &str = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$";

@@ -1,4 +1,5 @@
-//! Checks of an OpenAPI document that a schema validator does not make, or makes only in the end-to-end tests.
+//! Checks an OpenAPI document for defects that a schema validator misses, or that it would find only in the
+//! end-to-end tests.
 
 use std::collections::BTreeSet;
 

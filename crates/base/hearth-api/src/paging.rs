@@ -12,7 +12,7 @@ use utoipa::IntoParams;
 
 use crate::extract::{Query, invalid};
 
-/// The page that a request asks for. Name it in the operation's `params`.
+/// The requested page. Add this type to the operation's `params` to document it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct Pagination {
@@ -42,21 +42,22 @@ pub struct PageAlias {
 }
 
 impl Pagination {
-    /// Sets the limit for a request that gave none. A list that was released without paging has no default: its old
-    /// clients expect all items.
+    /// Sets the limit to use if the request has none. Do not call this for a list that was released without
+    /// paging, because its old clients expect all items.
     #[must_use]
     pub fn default_limit(mut self, limit: u32) -> Self {
         self.limit.get_or_insert(limit);
         self
     }
 
-    /// The position after which the page starts.
+    /// Returns the position after which the page starts.
     #[must_use]
     pub fn after(&self) -> Option<&str> {
         self.page_token.as_ref().map(PageToken::position)
     }
 
-    /// Sorts `items` by their unique `key`, and returns this page of them with the token of the next.
+    /// Sorts `items` by their unique `key`. Returns the requested page, and the token of the next page if
+    /// there is one.
     pub fn select<T>(&self, mut items: Vec<T>, key: impl Fn(&T) -> String) -> (Vec<T>, Option<PageToken>) {
         items.sort_by_cached_key(&key);
         if let Some(after) = self.after() {
@@ -70,7 +71,7 @@ impl Pagination {
         (items, next)
     }
 
-    /// Takes the paging parameters out of a query string and returns the rest as a URI.
+    /// Parses the paging parameters of a query string, and returns the remaining parameters as a URI.
     fn split(query: &str) -> Result<(Self, Uri), ApiError> {
         let mut page = Self::default();
         let mut rest = form_urlencoded::Serializer::for_suffix("/?".to_owned(), 2);
@@ -117,16 +118,14 @@ fn parse_limit(name: &str, value: &str) -> Result<u32, ApiError> {
     })
 }
 
-/// The filter of a list that has none.
+/// The filter type for a list that cannot be filtered.
 #[derive(Debug, Deserialize)]
 pub struct NoFilter {}
 
-/// The query of a list: the page, and the other parameters as `F`.
+/// Extracts the query of a list request: the paging parameters, and all other parameters as `F`.
 #[derive(Debug)]
 pub struct ListQuery<F = NoFilter> {
-    /// The page.
     pub page: Pagination,
-    /// The other parameters.
     pub filter: F,
 }
 

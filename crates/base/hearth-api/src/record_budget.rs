@@ -1,4 +1,5 @@
-//! Bounds each tenant's idempotency records: beyond its budget, its oldest ones expire early.
+//! Limits the total size of each tenant's idempotency records. When a tenant exceeds the limit, its oldest
+//! records are deleted before they expire.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -6,12 +7,12 @@ use std::time::{Duration, Instant};
 
 use crate::idempotency::RETENTION_S;
 
-/// Per tenant and server: some thousands of ordinary responses.
+/// Size limit per tenant and server. It holds a few thousand typical responses.
 const MAX_BYTES: usize = 4 << 20;
-/// Records that a client may still be retrying go only beyond this.
+/// Higher limit that applies to recent records, because their clients may still be retrying.
 const MAX_RECENT_BYTES: usize = 8 << 20;
 const RECENT: Duration = Duration::from_secs(900);
-/// A record's key, digest and lease.
+/// Estimated size of a record's key, digest and lease.
 const OVERHEAD_BYTES: usize = 300;
 
 #[derive(Clone, Debug, Default)]
@@ -20,12 +21,13 @@ pub(crate) struct RecordBudget(Arc<Mutex<HashMap<String, Records>>>);
 #[derive(Debug, Default)]
 struct Records {
     bytes: usize,
-    /// Each lease with its record's size and time, oldest first.
+    /// The lease ID, size and creation time of each record, oldest first.
     leases: VecDeque<(i64, usize, Instant)>,
 }
 
 impl RecordBudget {
-    /// Counts a record, and returns the leases to revoke for it.
+    /// Accounts for a new record, and returns the leases of the old records that the caller must revoke to
+    /// stay within the limit.
     pub(crate) fn add(&self, tenant: &str, lease: i64, bytes: usize) -> Vec<i64> {
         let mut tenants = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let records = tenants.entry(tenant.to_owned()).or_default();

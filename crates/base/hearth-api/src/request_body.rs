@@ -1,4 +1,5 @@
-//! Request bodies: they end at the route's size limit, and when the caller loses access.
+//! Wraps request bodies so that reading fails when they exceed the route's size limit or the caller's access
+//! is revoked.
 
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
@@ -16,14 +17,16 @@ use hearth_service::tasks::{Kind, Tasks};
 use hyper::body::{Frame, SizeHint};
 use iam_client::access::RequestAccess;
 
-/// The listener itself reads an unread body of this size before it responds.
+/// Maximum size of an unread body that the listener drains by itself before it responds.
 pub(crate) const SMALL_BYTES: u64 = 64 << 10;
-/// How long a refused body is discarded after the response. A reset would cost a client that is still sending the response.
+/// How long the server keeps reading and discarding a rejected body. Closing the connection at once would
+/// reset it, and a client that is still sending would lose the response.
 const LINGER: Duration = Duration::from_secs(3);
-/// Lets the response go out first: reading earlier would send `100 Continue`.
+/// Delay before discarding starts, so that the response is sent first. Reading earlier would send `100
+/// Continue`.
 const LINGER_DELAY: Duration = Duration::from_millis(50);
 
-/// The response 413. `hint` says what to do.
+/// Returns a 413 response. `hint` tells the client what to do.
 #[must_use]
 pub fn too_large(limit: u64, hint: &str) -> Response {
     let error = ApiError::new(ErrorKind::InvalidArgument, too_large_message(limit)).hint(hint);
@@ -47,8 +50,9 @@ pub(crate) fn declared_length(request: &Request) -> Option<u64> {
     request.body().size_hint().exact().or_else(header)
 }
 
+/// Reads and discards a rejected body in the background, for at most `LINGER`.
 pub(crate) fn discard(body: Body, tasks: &Tasks) {
-    // A runtime that shuts down drops its requests.
+    // Requests are also dropped while the runtime shuts down, when no task can be spawned.
     if tokio::runtime::Handle::try_current().is_err() {
         return;
     }
@@ -60,17 +64,21 @@ pub(crate) fn discard(body: Body, tasks: &Tasks) {
     });
 }
 
-/// Why a body was ended early. Handlers see only a read error, so the frame replaces their response.
+/// The reason why a body was aborted. The handler sees only a read error, so the middleware uses this to
+/// replace its response.
 #[derive(Debug)]
 pub(crate) enum Cut {
     TooLarge,
     Revoked(ApiError),
 }
 
+/// A request body that fails when it exceeds its size limit or the caller's access is revoked.
 pub(crate) struct GuardedBody {
     body: Body,
     left: u64,
+    /// Completes when the caller's access is revoked. `None` once the body has been aborted.
     revoked: Option<BoxFuture<'static, ApiError>>,
+    /// Whether the inner body has ever returned `Pending`. Revocation is checked only from then on.
     has_waited: bool,
     has_ended: bool,
     cut: Arc<OnceLock<Cut>>,
@@ -78,6 +86,7 @@ pub(crate) struct GuardedBody {
 }
 
 impl GuardedBody {
+    /// Wraps the request's body. The returned cell receives the reason if the body is aborted.
     pub(crate) fn wrap(
         request: Request,
         limit: u64,
@@ -156,6 +165,7 @@ impl Drop for GuardedBody {
             .size_hint()
             .upper()
             .is_some_and(|bytes| bytes <= SMALL_BYTES);
+        // Drain an unfinished body, unless it is small enough for the listener to drain.
         if !(self.has_ended || self.body.is_end_stream() || (is_small && !self.has_waited)) {
             discard(std::mem::take(&mut self.body), &self.tasks);
         }

@@ -1,9 +1,9 @@
-//! Where a service keeps the state of idempotent and conditional requests.
+//! Storage in Chainfire for a service's idempotency records, resource locks and audit outbox.
 //!
 //! ```text
-//! PREFIX/keys/DIGEST    an idempotency record; its lease ends after 24 hours
+//! PREFIX/keys/DIGEST    an idempotency record; its lease expires after 24 hours
 //! PREFIX/locks/DIGEST   held during a conditional update of one resource
-//! PREFIX/audit/...      audit records that wait for Aegis
+//! PREFIX/audit/...      audit records that Aegis has not collected yet
 //! ```
 
 use std::fmt;
@@ -19,7 +19,7 @@ use crate::record_budget::RecordBudget;
 
 type Authenticate = dyn Fn(&Parts) -> Result<String, ApiError> + Send + Sync;
 
-/// A service's prefix in Chainfire, and how it authenticates a request.
+/// A service's key prefix in Chainfire, together with the function that authenticates its requests.
 #[derive(Clone)]
 pub struct RequestStore {
     pub(crate) client: Client,
@@ -40,8 +40,9 @@ impl fmt::Debug for RequestStore {
 }
 
 impl RequestStore {
-    /// Keeps records under `prefix`, which ends with a slash and holds nothing else. `authenticate` returns a stable
-    /// name of a request's caller: the keys of different callers never meet.
+    /// Creates a store under `prefix`, which must end with a slash and contain no other data. `authenticate`
+    /// returns a stable name for a request's caller. Idempotency keys are scoped to that name, so those of
+    /// different callers never collide.
     pub fn new(
         client: &Client,
         prefix: &'static str,
@@ -59,15 +60,16 @@ impl RequestStore {
         }
     }
 
-    /// Writes no audit records, for tests without Chainfire.
+    /// Disables audit records, for tests that run without Chainfire.
     #[must_use]
     pub fn without_audit(mut self) -> Self {
         self.outbox = None;
         self
     }
 
-    /// Encrypts the records with a secret that all servers of the service share. Required where requests or responses
-    /// carry secrets: without it, guessing the idempotency key opens a record in a backup.
+    /// Encrypts the idempotency records with a secret that all servers of the service share. This is required
+    /// if requests or responses carry secrets: otherwise anyone with a backup of Chainfire could decrypt a
+    /// record by guessing its idempotency key.
     #[must_use]
     pub fn sealed(mut self, key: &[u8]) -> Self {
         self.seal_key = key.into();

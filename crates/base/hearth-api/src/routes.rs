@@ -1,4 +1,4 @@
-//! What the frame does for each route.
+//! The route table, which tells the middleware how to treat each operation.
 
 use axum::http::Method;
 
@@ -8,11 +8,11 @@ use crate::rules::Rules;
 /// How a route treats `If-Match`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Precondition {
-    /// The handler evaluates it, or the route is a read.
+    /// The middleware ignores the header, because the handler evaluates it or the route is a read.
     Handler,
-    /// No GET shows the resource, so it has no ETag.
+    /// The resource has no GET operation, and therefore no ETag.
     Unsupported,
-    /// The resource is the request's path without this many trailing segments.
+    /// The resource's path is the request's path without this many trailing segments.
     Resource(usize),
 }
 
@@ -20,18 +20,19 @@ pub(crate) enum Precondition {
 pub(crate) struct Route {
     pub(crate) method: Method,
     pub(crate) template: String,
-    /// The route follows a foreign protocol.
+    /// Whether the route follows a foreign protocol; see [`crate::Api::protocol`].
     pub(crate) foreign: bool,
-    /// The route needs no bearer token.
+    /// Whether the route can be called without a bearer token.
     pub(crate) public: bool,
-    /// It adds to a collection.
+    /// Whether the route creates a resource in a collection.
     pub(crate) creates: bool,
     pub(crate) rules: Rules,
-    /// The frame honours `Idempotency-Key`.
+    /// Whether the middleware handles `Idempotency-Key` for this route.
     pub(crate) idempotent: bool,
-    /// The request body is a file.
+    /// Whether the request body is a file.
     pub(crate) upload: bool,
     pub(crate) precondition: Precondition,
+    /// The steps that add derived fields to a successful response.
     pub(crate) derived: Vec<Step>,
 }
 
@@ -41,7 +42,7 @@ pub(crate) struct Routes(Vec<Route>);
 
 impl Routes {
     pub(crate) fn new(mut routes: Vec<Route>) -> Self {
-        // As in the router, a literal segment wins over a parameter.
+        // As in axum's router, a literal segment takes precedence over a parameter.
         routes.sort_by_cached_key(|route| route.template.split('/').map(is_parameter).collect::<Vec<_>>());
         Self(routes)
     }

@@ -1,16 +1,18 @@
-//! Each operation's size limit, and whether it is audited, a stream, or essential. The document states the first three.
+//! Per-operation rules: the body size limit, and whether the operation is audited, is a stream, or is
+//! essential. All but the last are published in the OpenAPI document.
 
 use axum::http::Method;
 use serde_json::Value;
 
 const DEFAULT_BODY_LIMIT: u64 = 64 << 10;
-/// An operation that takes more than this is an upload, whatever its media type.
+/// An operation whose body limit exceeds this counts as a stream, like an upload, whatever its media type.
 const MAX_PLAIN_BYTES: u64 = 16 << 20;
 
-/// Operation IDs, or path prefixes.
+/// A list of selectors, each of which is an operation ID or a path prefix.
 pub(crate) type Selection = &'static [&'static str];
 
-/// A service's exceptions; see [`crate::Api`].
+/// A service's overrides of the default rules; see [`crate::Api`]. In each list, the last matching entry
+/// wins.
 #[derive(Debug, Default)]
 pub(crate) struct Exceptions {
     pub(crate) body_limit: Option<u64>,
@@ -21,6 +23,7 @@ pub(crate) struct Exceptions {
     pub(crate) dry_runs: Selection,
 }
 
+/// The rules that apply to one operation.
 #[derive(Debug)]
 pub(crate) struct Rules {
     pub(crate) operation: String,
@@ -28,13 +31,13 @@ pub(crate) struct Rules {
     pub(crate) audited: bool,
     pub(crate) stream: bool,
     pub(crate) dry_run: bool,
-    /// It is the route that performs dry runs.
+    /// Whether this is the endpoint that performs dry runs.
     pub(crate) dry_runner: bool,
-    /// It may write to Chainfire's reserve.
+    /// Whether the operation may write to Chainfire's reserved space.
     pub(crate) essential: bool,
-    /// The stream also counts towards its project's limit.
+    /// Whether the stream also counts towards its project's limit.
     pub(crate) per_project: bool,
-    /// Its protocol has no `ErrorBody`.
+    /// Whether the operation's protocol has its own error format instead of `ErrorBody`.
     pub(crate) foreign_errors: bool,
 }
 
@@ -42,6 +45,7 @@ fn selects(selector: &str, id: &str, path: &str) -> bool {
     selector == id || path.starts_with(selector)
 }
 
+/// Returns the value of the last entry that selects the operation.
 pub(crate) fn select<T: Copy>(entries: &[(Selection, T)], id: &str, path: &str) -> Option<T> {
     entries
         .iter()
@@ -61,7 +65,8 @@ impl Exceptions {
             .fold(self.default_limit(), u64::max)
     }
 
-    /// A selector of essential operations or dry runs that matches none in `document`.
+    /// Returns a selector of essential operations or dry runs that matches no operation in `document`, if
+    /// there is one.
     pub(crate) fn unused_selector(&self, document: &Value) -> Option<&'static str> {
         let is_used = |selector: &str| {
             document["paths"]
@@ -87,6 +92,7 @@ impl Exceptions {
         selectors.find(|selector| !is_used(selector))
     }
 
+    /// Computes the rules for `operation`, and publishes them in its `x-` extension fields.
     pub(crate) fn apply(&self, operation: &mut Value, method: &Method, path: &str, upload: bool) -> Rules {
         let id = operation["operationId"].as_str().unwrap_or_default().to_owned();
         let responses = &operation["responses"];

@@ -1,5 +1,5 @@
-//! Long-lived requests: WebSockets, event streams, uploads, downloads and commands. They are counted per tenant and project, and
-//! end when their caller loses access.
+//! Long-lived requests: WebSockets, event streams, uploads, downloads and commands. Their number is limited
+//! per tenant and per project, and they are closed when the caller's access is revoked.
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -18,20 +18,23 @@ use iam_client::ProjectRef;
 use iam_client::access::RequestAccess;
 use tokio::sync::oneshot;
 
-/// Open streams of one operation in one project, on one server.
+/// Maximum number of open streams per operation, project and server.
 const MAX_PER_PROJECT: usize = 100;
-/// Open streams of one tenant, on one server.
+/// Maximum number of open streams per tenant and server.
 const MAX_PER_TENANT: usize = 256;
-/// What the connection has taken cannot be withdrawn, so it gets a large body in pieces.
+/// Large bodies are passed to the connection in chunks of at most this size, because data that it has
+/// accepted cannot be withdrawn when access is revoked.
 const MAX_CHUNK_BYTES: usize = 256 << 10;
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// Counts the open streams, keyed by tenant or by project and operation.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Streams(Arc<Mutex<HashMap<String, usize>>>);
 
+/// One open stream counted under a key. Dropping the slot decrements the count.
 #[derive(Debug)]
 struct Slot(Streams, String);
 
@@ -46,6 +49,7 @@ impl Drop for Slot {
 }
 
 impl Streams {
+    /// Counts a stream under `key`, or fails if `limit` is reached. `holder` begins the error message.
     fn take(&self, key: String, limit: usize, holder: &str) -> Result<Slot, ApiError> {
         let mut open = lock(&self.0);
         let count = open.entry(key.clone()).or_default();
@@ -65,7 +69,8 @@ impl Streams {
         project: Option<&ProjectRef>,
     ) -> Result<OpenStream, ApiError> {
         let mut slots = Vec::new();
-        // A project at its limit must not keep an administrator from its consoles.
+        // Administrators are exempt, so that they can still open the consoles of a project that has reached
+        // its limit.
         if let Some(tenant) = access.tenant().filter(|_| !access.is_administrator()) {
             slots.push(self.take(tenant, MAX_PER_TENANT, "you have")?);
             if let Some(project) = project.filter(|project| access.sees(project.id)) {
@@ -80,8 +85,8 @@ impl Streams {
     }
 }
 
-/// A stream's place within the limits. A handler whose work outlasts its response, such as a WebSocket's, holds it until the
-/// work ends, and ends the work when [`Self::revoked`] completes.
+/// A permit for one open stream. A handler whose work outlasts its response, such as a WebSocket handler,
+/// must hold the permit until the work ends, and must stop the work when [`Self::revoked`] completes.
 #[derive(Clone, Debug)]
 pub struct OpenStream {
     access: RequestAccess,
@@ -100,19 +105,21 @@ impl<S: Send + Sync> FromRequestParts<S> for OpenStream {
 }
 
 impl OpenStream {
-    /// Completes, with the reason, when the caller has lost the access that it opened the stream with.
+    /// Completes with the reason when the caller loses the access with which it opened the stream.
     pub async fn revoked(&self) -> ApiError {
         self.access.revoked().await
     }
 
-    /// Gives up the place, for work that has a limit of its own.
+    /// Releases the permit and keeps only the access check, for work that has its own limit.
     #[must_use]
     pub fn into_access(self) -> RequestAccess {
         self.access
     }
 
-    /// Makes a response break off at a revocation.
+    /// Wraps the response so that its body is aborted when the caller's access is revoked.
     pub(crate) fn guard(self, response: Response, tasks: &Tasks) -> Response {
+        // A WebSocket outlives its response. If the handler kept no clone of the permit, nothing would close
+        // the socket on revocation.
         if response.status() == StatusCode::SWITCHING_PROTOCOLS && Arc::strong_count(&self.slots) == 1 {
             return ApiError::new(
                 ErrorKind::Internal,
@@ -136,7 +143,8 @@ impl OpenStream {
             })));
             let (alive, dropped) = oneshot::channel::<()>();
             let shared = source.clone();
-            // In a task, because nothing polls the body of a client that has stopped reading.
+            // Wait for the revocation in a separate task, because the body is not polled while the client is
+            // not reading.
             tasks.spawn("stream", Kind::Background, async move {
                 tokio::select! {
                     _ = dropped => {}
@@ -157,14 +165,17 @@ impl OpenStream {
     }
 }
 
+/// The state of a [`RevocableBody`]. The task that waits for the revocation drops it to abort the response.
 struct Source {
     body: Body,
+    /// The part of the last data frame that has not been sent yet.
     rest: Bytes,
     reader: Option<Waker>,
 }
 
 struct RevocableBody {
     source: Arc<Mutex<Option<Source>>>,
+    /// Dropped with the body, which stops the task that waits for the revocation.
     _alive: oneshot::Sender<()>,
 }
 
@@ -177,7 +188,8 @@ impl HttpBody for RevocableBody {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         let mut source = lock(&self.source);
-        // An error aborts the response, so that it does not look complete.
+        // Return an error rather than the end of the body, so that the client cannot mistake the response for
+        // a complete one.
         let Some(source) = source.as_mut() else {
             return Poll::Ready(Some(Err(axum::Error::new("access was revoked"))));
         };

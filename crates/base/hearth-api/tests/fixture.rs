@@ -1,4 +1,4 @@
-//! The shared Chainfire, with a client that may write every key.
+//! Test fixture: an in-process Chainfire member, with a client that may write every key.
 
 use chainfire_client::Client;
 use hearth_service::tasks::Tasks;

@@ -1,3 +1,5 @@
+//! Tests of idempotency keys, `If-Match` and derived fields, using a small counter API.
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
@@ -70,7 +72,7 @@ fn api() -> Api<Total> {
     .alias("total", "sum")
 }
 
-/// Two servers of one service.
+/// Returns the routers of two servers that belong to the same service.
 fn servers(chainfire: &Chainfire, total: &Total) -> [Router; 2] {
     let requests = RequestStore::new(&chainfire.client, "/test/", &chainfire.tasks, |parts| {
         let user = parts

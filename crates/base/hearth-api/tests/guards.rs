@@ -1,4 +1,5 @@
-//! The limits of the outbox and of idempotency records, and requests that a revocation or a disconnect interrupts.
+//! Tests of the limits on the audit outbox and on idempotency records, and of requests that are interrupted
+//! by a revocation or a disconnect.
 
 mod refusals;
 
@@ -48,6 +49,7 @@ struct Service {
     users: [(PrincipalId, String); 3],
 }
 
+/// Indexes into `Service::users`.
 const ADA: usize = 0;
 const BOB: usize = 1;
 const ROOT: usize = 2;

@@ -1,4 +1,5 @@
-//! The frame and chainfire-client's typed layer, on a Chainfire member in this process.
+//! Tests of the API middleware and of chainfire-client's typed tables, against an in-process Chainfire
+//! member.
 
 #![expect(clippy::unwrap_used, reason = "test helpers")]
 

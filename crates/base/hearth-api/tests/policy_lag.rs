@@ -1,4 +1,4 @@
-//! Requests that reach a service before its watch has delivered a new project or credential.
+//! Tests of requests that reach a service before its watch has delivered a new project or credential.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +23,7 @@ use uuid::Uuid;
 
 use crate::fixture::Chainfire;
 
-/// How long after a request the service receives the change.
+/// Delay between sending a request and letting the service receive the policy change.
 const LAG: Duration = Duration::from_millis(50);
 
 #[utoipa::path(get, path = "/v1/projects/{project}/thing")]
@@ -33,6 +33,7 @@ async fn show(ctx: OpContext, Path(project): Path<String>) -> Result<(), ApiErro
     Ok(())
 }
 
+/// Proxies a connection to `address`, holding back responses while `gate` is locked for writing.
 async fn forward(mut client: TcpStream, address: &str, gate: &RwLock<()>) -> std::io::Result<()> {
     let mut server = TcpStream::connect(address).await?;
     let (mut requests, mut to_client) = client.split();
@@ -48,7 +49,7 @@ async fn forward(mut client: TcpStream, address: &str, gate: &RwLock<()>) -> std
     tokio::try_join!(tokio::io::copy(&mut requests, &mut to_server), respond).map(drop)
 }
 
-/// A client that receives nothing while `gate` is locked for writing.
+/// Returns a Chainfire client that receives nothing while `gate` is locked for writing.
 async fn gated_client(chainfire: &Chainfire, gate: Arc<RwLock<()>>) -> Client {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let config = ClientConfig::new([listener.local_addr().unwrap().to_string()]);
@@ -93,7 +94,8 @@ impl Service {
         }
     }
 
-    /// Commits the records, and sends a request before the service can know of them.
+    /// Commits `changes`, sends a request before the service has received them, and returns the response's
+    /// status.
     async fn status_after(&self, changes: &[(String, Value)], secret: &str, project: &str) -> u16 {
         let config = ClientConfig::new([self.chainfire.address.clone()]);
         let writer = Client::connect(&config, Some(self.chainfire.identity.clone())).unwrap();

@@ -1,9 +1,12 @@
+//! Tests of chainfire-client's `Table` and `WatchCache`.
+
 use chainfire_client::{Table, TableError, Update, WatchCache};
 use hearth_service::format::Format;
 use serde_json::Value;
 
 use crate::fixture::Chainfire;
 
+/// Increments a counter, and returns the revision of the write.
 async fn increment(table: &Table<u32>, name: &str) -> i64 {
     let change = |old: Option<u32>| Ok::<_, TableError>((Update::Put(old.unwrap_or(0) + 1), ()));
     table.update(name, change).await.unwrap().1
@@ -45,7 +48,7 @@ async fn a_cache_follows_changes_across_a_compaction_and_a_damaged_record() {
     cache.refresh().await.unwrap();
     assert_eq!(contents(&cache), "a1");
 
-    // The watch has not been opened yet, so it finds its revision compacted.
+    // The cache has not opened its watch yet, so the watch will start at a compacted revision.
     client.delete("/counters/a").await.unwrap();
     increment(&table, "b").await;
     client.compact(increment(&table, "b").await).await.unwrap();

@@ -1,4 +1,4 @@
-//! Chunks, and the index that maps a file's positions to them.
+//! Chunks, and the index that maps positions in a file to them.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -9,24 +9,25 @@ use crate::crypto::KEY_BYTES;
 use crate::error::{BackupError, Result, blocking};
 use crate::manifest::BackupFile;
 
-/// Files are cut at multiples of this size.
+/// Files are split into chunks at multiples of this size.
 pub const CHUNK_BYTES: usize = 4 << 20;
-/// Chunks that one reader or writer transfers at once.
+/// Number of chunks that one reader or writer transfers concurrently.
 pub(crate) const PARALLEL_CHUNKS: usize = 4;
 pub(crate) const ZSTD_LEVEL: i32 = 3;
-/// An index entry: the chunk's number in the file, its stored size (both big-endian), and its id.
+/// Size of an index entry: the chunk's number in the file, its stored size (both big-endian), and its id.
 const ENTRY_BYTES: usize = 4 + 4 + KEY_BYTES;
 
 pub(crate) type ChunkId = [u8; KEY_BYTES];
 
-/// A stored chunk. The size reveals a truncated one from a listing alone.
+/// A reference to a stored chunk. It includes the size, so that a listing is enough to detect a truncated
+/// chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct ChunkRef {
     pub(crate) id: ChunkId,
     pub(crate) stored_bytes: u32,
 }
 
-/// A file's chunks by number. A chunk that is absent, and the rest of one that is short, are zeroes.
+/// A file's chunks, keyed by their number. An absent chunk and the remainder of a short chunk read as zeroes.
 pub(crate) type Index = BTreeMap<u32, ChunkRef>;
 
 pub(crate) fn object_name(namespace: &str, id: &ChunkId) -> String {
@@ -57,7 +58,7 @@ fn decode_entry(entry: &[u8]) -> Option<(u32, ChunkRef)> {
     Some((u32::from_be_bytes(*number), chunk))
 }
 
-/// The length of `data` without its trailing blocks of zeroes.
+/// Returns the length of `data` without its trailing blocks of zeroes.
 pub(crate) fn used_length(data: &[u8]) -> usize {
     static ZEROES: [u8; 4096] = [0; 4096];
     let last = data
@@ -72,7 +73,8 @@ impl Repository {
         self.fetch_chunk(namespace, id, true).await
     }
 
-    /// Requests wait for indexes and small files, so those are not `throttled`.
+    /// Downloads, decrypts and verifies a chunk. `throttled` applies the download rate limit; it is off for
+    /// indexes and small files, because API requests wait for those.
     #[hearth_service::boxed]
     pub(crate) async fn fetch_chunk(&self, namespace: &str, id: ChunkId, throttled: bool) -> Result<Vec<u8>> {
         let object = object_name(namespace, &id);
@@ -103,7 +105,7 @@ impl Repository {
         index.ok_or_else(|| BackupError::damaged(&file.name, "has an unreadable index"))
     }
 
-    /// The stored size of every chunk of a namespace.
+    /// Returns the stored size of every chunk in a namespace.
     pub(crate) async fn list_chunks(&self, namespace: &str) -> Result<HashMap<ChunkId, u64>> {
         let objects = self.store().list(&format!("chunks/{namespace}/")).await?;
         Ok(objects

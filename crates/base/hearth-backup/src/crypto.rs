@@ -5,10 +5,10 @@ use hearth_seal::{Keyring, NONCE_LEN, hmac_sha256};
 use crate::error::{BackupError, Result};
 
 pub(crate) const KEY_BYTES: usize = hearth_seal::KEY_LEN;
-/// How much longer a sealed object is than its contents: the nonce and the tag.
+/// Number of bytes that sealing adds to an object: the nonce and the tag.
 pub(crate) const SEAL_OVERHEAD: usize = NONCE_LEN + 16;
 
-/// The key that all others are derived from.
+/// The repository key, from which all hash and encryption keys are derived.
 #[derive(Clone)]
 pub(crate) struct MasterKey(pub(crate) [u8; KEY_BYTES]);
 
@@ -29,17 +29,19 @@ impl MasterKey {
         hmac_sha256(&self.0, format!("{purpose}\0{name}").as_bytes())
     }
 
-    /// Keyed by namespace, so that an id reveals nothing about the contents, nor that two namespaces hold the same.
+    /// Computes a chunk id. The hash is keyed per namespace, so an id reveals neither the contents nor that
+    /// two namespaces hold the same data.
     pub(crate) fn hash(&self, namespace: &str, contents: &[u8]) -> [u8; KEY_BYTES] {
         hmac_sha256(&self.derive("hash", namespace), contents)
     }
 
-    /// Every object has its own key, which binds it to its name and keeps random nonces far from colliding.
+    /// Returns the sealer for one object. Every object has its own key, which binds the ciphertext to the
+    /// object's name and makes a collision of random nonces negligible.
     fn sealer(&self, object: &str) -> hearth_seal::Sealer {
         hearth_seal::Sealer::new(self.derive("seal", object))
     }
 
-    /// Returns ciphertext, tag and nonce.
+    /// Encrypts `contents`, and returns the ciphertext followed by the tag and the nonce.
     pub(crate) fn seal(&self, object: &str, contents: Vec<u8>) -> Result<Vec<u8>> {
         let sealed = self.sealer(object).seal_detached(&[], contents);
         let (nonce, mut sealed) = sealed.ok_or_else(|| BackupError::internal("encryption failed"))?;
@@ -59,7 +61,7 @@ impl MasterKey {
 pub struct Sealer(Keyring);
 
 impl Sealer {
-    /// Derives its own keys from the cluster's seal keys.
+    /// Creates a sealer whose keys are derived from the cluster's seal keys.
     #[must_use]
     pub fn new(keyring: Keyring) -> Self {
         Self(keyring)
@@ -69,14 +71,15 @@ impl Sealer {
         MasterKey(hmac_sha256(key, b"hearth backup secrets"))
     }
 
-    /// Returns hexadecimal text that opens only under the same `name`.
+    /// Encrypts `contents` and returns it hex-encoded. It can be opened only with the same `name`.
     pub fn seal(&self, name: &str, contents: &[u8]) -> Result<String> {
         Self::derive(self.0.current())
             .seal(name, contents.to_vec())
             .map(hex::encode)
     }
 
-    /// Returns `None` for another key or name, and for modified text.
+    /// Decrypts the output of [`Self::seal`]. Returns `None` if the key or name differs, or the text was
+    /// modified.
     #[must_use]
     pub fn open(&self, name: &str, sealed: &str) -> Option<Vec<u8>> {
         let sealed = hex::decode(sealed).ok()?;

@@ -1,27 +1,27 @@
-//! Why a repository operation failed.
+//! The error type of repository operations.
 
 use hearth_service::format::VersionError;
 
-/// Why a repository operation failed. No message contains a secret.
+/// An error from a repository operation. The messages never contain secrets.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BackupError {
-    /// The caller's input is unusable.
+    /// The caller's input is invalid.
     #[error("{0}")]
     Invalid(String),
     /// The location holds no repository.
     #[error("no backup repository at {0}; check the location, and that its file system is mounted")]
     NoRepository(String),
-    /// The passphrase does not open the repository's key.
+    /// The passphrase does not decrypt the repository's key.
     #[error("wrong passphrase for the backup repository at {0}; use the one that it was created with")]
     WrongPassphrase(String),
     /// The backup does not exist.
     #[error("backup `{0}` not found")]
     NotFound(String),
-    /// A backup of that id exists already.
+    /// A backup with that id already exists.
     #[error("backup `{0}` already exists")]
     AlreadyExists(String),
-    /// Garbage collection and a backup exclude each other. Retry later.
+    /// The repository has a conflicting lock: garbage collection and backups exclude each other. Retry later.
     #[error("the backup repository is locked by {0}; try again later")]
     Locked(String),
     /// The lock could not be refreshed in time, so nothing was committed. Retry.
@@ -30,9 +30,8 @@ pub enum BackupError {
     /// An object is missing, truncated or modified.
     #[error("`{object}` in the backup repository {reason}")]
     Damaged {
-        /// Its name in the repository.
+        /// The object's name in the repository.
         object: String,
-        /// What is wrong with it.
         reason: &'static str,
     },
     /// The S3 server refused the request, or the repository is read-only or full; retrying will not help.

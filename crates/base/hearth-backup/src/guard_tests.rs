@@ -1,4 +1,5 @@
-//! Each check of the repository that another check would hide from a test of the public interface.
+//! Tests of the repository's individual safety checks. They use internals, because through the public
+//! interface one check would mask the absence of another.
 
 mod unknown_data_tests;
 
@@ -31,14 +32,14 @@ async fn back_up(repository: &Repository, id: &str, data: &[u8]) -> Manifest {
     backup.commit(Value::Null).await.unwrap()
 }
 
-/// The id of the chunk that holds `data`, which is padded to a whole block.
+/// Returns the id of the chunk that holds `data`, padded to a whole block.
 fn chunk_id(repository: &Repository, data: &[u8]) -> ChunkId {
     let mut block = data.to_vec();
     block.resize(4096, 0);
     repository.key().hash(PROJECT, &block)
 }
 
-/// Stores an object that passes decryption.
+/// Stores `contents` correctly encrypted, so that reading it passes authentication.
 async fn put_sealed(repository: &Repository, object: &str, contents: Vec<u8>) {
     let sealed = repository.key().seal(object, contents).unwrap();
     repository.store().put(object, sealed).await.unwrap();
@@ -59,7 +60,7 @@ async fn damage_is_found_and_never_costs_another_backup_its_chunks() {
             .starts_with(b"one")
     );
 
-    // The chunk was damaged in memory, before its encryption.
+    // Simulate a chunk that was corrupted in memory before it was encrypted.
     put_sealed(&repository, &chunk, zstd::bulk::compress(b"ono", 1).unwrap()).await;
     let error = repository.read_chunk(PROJECT, id).await.unwrap_err();
     assert!(
@@ -67,7 +68,7 @@ async fn damage_is_found_and_never_costs_another_backup_its_chunks() {
         "{error}"
     );
 
-    // A replacement's chunk is skipped only if every replaced backup has it.
+    // Verifying a replacement skips a chunk only if every replaced backup contains that chunk.
     let damaged = async |replaced: &[&Manifest]| {
         repository
             .verify_replacement(&first, replaced)
@@ -82,7 +83,7 @@ async fn damage_is_found_and_never_costs_another_backup_its_chunks() {
     assert_eq!(
         repository.collect_garbage(PROJECT).await.unwrap().objects,
         0,
-        "the damaged chunk is kept aside"
+        "the damaged chunk is quarantined, not deleted"
     );
     assert!(
         directory
@@ -231,7 +232,7 @@ async fn a_backup_with_a_wrong_or_failed_write_is_never_committed() {
     let mut backup = repository.begin(PROJECT, "wrong").await.unwrap();
     assert!(
         backup.file("disk", 3, base.file("disk")).await.is_err(),
-        "it is smaller than its base"
+        "a file must not be smaller than its base"
     );
     backup
         .file("disk", 4, base.file("disk"))
@@ -240,7 +241,10 @@ async fn a_backup_with_a_wrong_or_failed_write_is_never_committed() {
         .finish()
         .await
         .unwrap();
-    assert!(backup.file("disk", 4, None).await.is_err(), "its name is taken");
+    assert!(
+        backup.file("disk", 4, None).await.is_err(),
+        "a file name must be unique"
+    );
     let mut file = backup.file("other", 4, None).await.unwrap();
     file.write(2, b"ab").await.unwrap();
     file.write(0, b"ab").await.unwrap_err();

@@ -1,4 +1,5 @@
-//! `repository.json`: the format version, and the master key sealed under the passphrase.
+//! The key file `repository.json`, which holds the format version and the master key, encrypted with the
+//! passphrase.
 
 use argon2::{Algorithm, Argon2, Params, Version};
 use hearth_service::format::Format;
@@ -10,7 +11,7 @@ use crate::error::{BackupError, Result};
 pub(crate) const KEY_FILE: &str = "repository.json";
 const FORMAT: Format = Format::new("the backup repository", 1);
 const MIN_PASSPHRASE_CHARS: usize = 8;
-/// Argon2id as in the second recommendation of RFC 9106, section 4.
+/// The Argon2id parameters are the second recommended option in RFC 9106, section 4.
 const MEMORY_KIB: u32 = 64 * 1024;
 const PASSES: u32 = 3;
 const LANES: u32 = 4;
@@ -23,6 +24,7 @@ pub(crate) struct KeyFile {
     sealed_key: String,
 }
 
+/// Derives the key that encrypts the master key from the passphrase.
 fn stretch(passphrase: &str, salt: &[u8]) -> Result<MasterKey> {
     let params = Params::new(MEMORY_KIB, PASSES, LANES, None).map_err(BackupError::internal)?;
     let mut key = [0; KEY_BYTES];
@@ -57,6 +59,7 @@ impl KeyFile {
     }
 
     pub(crate) fn decode(bytes: &[u8], location: &str) -> Result<Self> {
+        // Check the version before the other fields, so that a newer format is not reported as damage.
         let fields: serde_json::Value = serde_json::from_slice(bytes).map_err(unreadable)?;
         FORMAT.check(
             location,

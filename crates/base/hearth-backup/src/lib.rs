@@ -1,7 +1,7 @@
 //! Backup repositories: deduplicated, compressed and encrypted backups in a directory or an S3 bucket.
 //!
-//! It does not know VMs, projects or schedules. A backup is a set of named sparse files with the caller's metadata, in a
-//! namespace. Namespaces share no data.
+//! This crate does not know about VMs, projects or schedules. A backup is a set of named sparse files plus
+//! the caller's metadata, and belongs to a namespace. Namespaces share no data.
 //!
 //! Entry points: [`Repository`], [`BackupWriter`] and [`FileWriter`].
 //!
@@ -9,12 +9,14 @@
 //! repository.json         format version, repository id, the master key sealed under the passphrase
 //! backups/NAMESPACE/ID    a backup's manifest
 //! chunks/NAMESPACE/AB/ID  4 MiB of a file, or of a file's index; the id is a keyed hash of the contents
-//! locks/NAMESPACE/NAME    keeps garbage collection and writers apart
-//! damaged/NAMESPACE/ID    chunks that verification has set aside
+//! locks/NAMESPACE/NAME    prevents garbage collection from running concurrently with writers
+//! damaged/NAMESPACE/ID    damaged chunks that verification has quarantined
 //! ```
 //!
-//! Invariants: the manifest is written last, so a backup exists whole or not at all; every backup lists all of its
-//! chunks, so any other backup can be deleted; every object is authenticated together with its name.
+//! Invariants:
+//! - The manifest is written last, so a backup exists either completely or not at all.
+//! - Every backup lists all of its chunks, so it does not depend on any other backup.
+//! - Every object is authenticated together with its name.
 
 mod chunk;
 mod crypto;

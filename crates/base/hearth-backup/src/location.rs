@@ -1,4 +1,4 @@
-//! What can be done with a repository without its passphrase.
+//! Operations on a repository that do not need its passphrase.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +16,7 @@ async fn objects(store: &Store) -> Result<Vec<Object>> {
 }
 
 impl Location {
-    /// The id of the repository that is here, if any.
+    /// Returns the id of the repository at this location, or `None` if there is none.
     #[hearth_service::boxed]
     pub async fn repository_id(&self) -> Result<Option<String>> {
         let bytes = Store::new(self)?.get(KEY_FILE).await?;
@@ -25,7 +25,7 @@ impl Location {
             .transpose()
     }
 
-    /// The size of the backups here.
+    /// Returns the total size of the backup data at this location.
     #[hearth_service::boxed]
     pub async fn size_bytes(&self) -> Result<u64> {
         Ok(objects(&Store::new(self)?)
@@ -35,13 +35,15 @@ impl Location {
             .sum())
     }
 
-    /// Keeps systemd-tmpfiles from deleting the present and future files of a repository below `/var/tmp` for their age.
+    /// Prevents systemd-tmpfiles from deleting the current and future files of a repository below `/var/tmp`
+    /// because of their age.
     #[hearth_service::boxed]
     pub async fn exempt_from_cleaning(&self) -> Result<()> {
         Store::new(self)?.exempt_from_cleaning().await
     }
 
-    /// Copies the repository, which nobody may be writing to. Continues an interrupted copy.
+    /// Copies the repository to `destination`. No process may write to the repository meanwhile. Objects that
+    /// already exist at the destination are skipped, so calling this again resumes an interrupted copy.
     #[hearth_service::boxed]
     pub async fn copy_to(&self, destination: &Self) -> Result<()> {
         let from = Store::new(self)?;

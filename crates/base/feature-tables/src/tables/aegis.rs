@@ -2,7 +2,7 @@
 
 use crate::{Feature, FeatureLevel};
 
-/// The record of the cluster's level.
+/// The record in Chainfire that stores the cluster's feature level.
 pub const FEATURE_LEVEL: Feature = Feature {
     id: "feature-level",
     level: FeatureLevel(2),

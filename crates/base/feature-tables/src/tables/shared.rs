@@ -1,4 +1,4 @@
-//! The changes since the previous release that all services have.
+//! Changes since the previous release that apply to all services.
 
 use crate::{Feature, FeatureLevel};
 

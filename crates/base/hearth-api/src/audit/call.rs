@@ -1,4 +1,4 @@
-//! The record of one request, from its start to its result.
+//! Builds the audit record of one request while it runs, and submits it to the outbox when the request ends.
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -20,24 +20,21 @@ tokio::task_local! {
     static CURRENT: AuditedCall;
 }
 
-/// What is known of a request before its handler runs.
+/// The information about a request that is available before its handler runs.
 #[derive(Debug, Default)]
 pub struct Origin {
     /// The OpenAPI operation ID.
     pub operation: String,
-    /// The resource in its path.
+    /// The resource that the request's path names.
     pub target: String,
-    /// The project in its path.
+    /// The project that the request's path names.
     pub project: Option<ProjectRef>,
-    /// The client's address.
     pub address: Option<IpAddr>,
-    /// The request's ID.
     pub request_id: String,
-    /// Whether it deletes something.
     pub deletes: bool,
 }
 
-/// A request that gets an audit record.
+/// A request in progress that gets an audit record.
 #[derive(Clone, Debug)]
 pub struct AuditedCall(Arc<Inner>);
 
@@ -46,22 +43,26 @@ struct Inner {
     outbox: Outbox,
     access: RequestAccess,
     origin: Origin,
+    /// The name or ID of the resource that the request creates.
     created: OnceLock<String>,
-    /// The handler records a success itself.
+    /// Set if a success is recorded elsewhere, such as in the handler's own transaction.
     recorded: AtomicBool,
+    /// Set once the request was submitted to the outbox or refused by [`admit`], so that it is submitted at
+    /// most once.
     finished: AtomicBool,
 }
 
-/// The request that this task handles.
+/// Returns the audited request that the current task is handling, if any.
 #[must_use]
 pub fn current() -> Option<AuditedCall> {
     CURRENT.try_with(AuditedCall::clone).ok()
 }
 
-/// Admits the current request. Only handlers that authenticate in their own way need to call it.
+/// Checks that the caller's outbox has space for the current request's record. Only handlers that do their
+/// own authentication need to call this.
 ///
 /// # Errors
-/// 429 while too many of the caller's records wait for Aegis.
+/// Returns 429 while too many of the caller's records are waiting for Aegis.
 #[hearth_service::boxed]
 pub async fn admit() -> Result<(), ApiError> {
     let Some(call) = current() else { return Ok(()) };
@@ -69,8 +70,9 @@ pub async fn admit() -> Result<(), ApiError> {
     admitted.inspect_err(|_| call.0.finished.store(true, Relaxed))
 }
 
-/// The record of the current request's success, if it is `operation`. The handler must commit it with its change, which saves
-/// the frame's own write.
+/// Returns the success record of the current request, if that request is `operation` and the name of what it
+/// creates is known. The handler must commit the record together with its change, which saves the middleware
+/// a separate write.
 #[must_use]
 pub fn in_transaction(operation: &str, status: StatusCode) -> Option<PendingRecord> {
     let call =
@@ -89,7 +91,8 @@ pub struct PendingRecord {
 }
 
 impl PendingRecord {
-    /// The writes of one transaction's records, at most one for each. Those of one tenant share a key.
+    /// Returns the writes that store `records` in one transaction. Records of the same tenant share a key, so
+    /// there is at most one write per record.
     pub fn writes<'a>(records: impl IntoIterator<Item = &'a Self>) -> Vec<Op> {
         let mut records = records.into_iter().peekable();
         let Some(&first) = records.peek() else {
@@ -111,7 +114,6 @@ fn credential(actor: &Actor) -> String {
 }
 
 impl AuditedCall {
-    /// Begins the record.
     #[must_use]
     pub fn new(outbox: &Outbox, access: RequestAccess, origin: Origin) -> Self {
         Self(Arc::new(Inner {
@@ -129,19 +131,19 @@ impl AuditedCall {
         CURRENT.scope(self.clone(), self.0.access.observe(work))
     }
 
-    /// The caller and its checks.
+    /// Returns the caller and the permission checks made so far.
     #[must_use]
     pub fn access(&self) -> &RequestAccess {
         &self.0.access
     }
 
-    /// Whether it deletes something.
     #[must_use]
     pub fn deletes(&self) -> bool {
         self.0.origin.deletes
     }
 
-    /// The record of a success, for the handler to commit with its change. It then calls [`Self::mark_recorded`].
+    /// Returns a success record for the handler to commit together with its change. The handler must then
+    /// call [`Self::mark_recorded`].
     #[must_use]
     pub fn pending(&self, status: StatusCode) -> Option<PendingRecord> {
         Some(PendingRecord {
@@ -151,7 +153,7 @@ impl AuditedCall {
         })
     }
 
-    /// Says that the handler has recorded its change itself.
+    /// Notes that the handler has recorded its change itself, so that a success is not recorded twice.
     pub fn mark_recorded(&self) {
         self.0.recorded.store(true, Relaxed);
     }
@@ -160,7 +162,8 @@ impl AuditedCall {
         &self.0.created
     }
 
-    /// The record, if the request ends with `status`. `None`: the client has disconnected.
+    /// Builds the event for a request that ends with `status`. A status of `None` means that the client has
+    /// disconnected.
     #[must_use]
     pub fn event(&self, status: Option<StatusCode>) -> Event {
         let Inner {
@@ -176,7 +179,7 @@ impl AuditedCall {
         let (result, permission) = match status {
             Some(..400) => (AuditResult::Success, granted),
             Some(401 | 403) => (AuditResult::Denied, denied.or(granted)),
-            // What the caller may not see is reported to it as missing.
+            // A resource that the caller may not see is reported as 404, but the request was in fact denied.
             Some(404) if granted.is_none() && denied.is_some() => (AuditResult::Denied, denied),
             Some(400..500) => (AuditResult::Failure, granted),
             _ => (AuditResult::Unknown, granted),
@@ -219,12 +222,14 @@ impl AuditedCall {
         event
     }
 
+    /// Submits the request's event to the outbox. Returns `None` if there is nothing to record.
     fn enqueue(&self, status: Option<StatusCode>) -> Option<super::outbox::Receipt> {
         let succeeded = status.is_some_and(|status| status.as_u16() < 400);
         if self.0.finished.swap(true, Relaxed) || (succeeded && self.0.recorded.load(Relaxed)) {
             return None;
         }
-        // Strangers must not be able to write to Chainfire.
+        // A failed request without an authenticated caller is not recorded, so that anonymous clients cannot
+        // write to Chainfire.
         let tenant = self
             .0
             .access
@@ -235,7 +240,8 @@ impl AuditedCall {
         self.0.outbox.enqueue(tenant, self.event(status), did_nothing)
     }
 
-    /// Records a request of a dry run if it was denied. It counts towards the caller's limit of recorded refusals.
+    /// Records a request of a dry run if it was denied. The record counts towards the caller's limit of
+    /// recorded refusals.
     pub(crate) async fn finish_dry_run(&self, status: StatusCode) {
         let event = Event {
             detail: "dry run".to_owned(),
@@ -253,7 +259,8 @@ impl AuditedCall {
     #[hearth_service::boxed]
     pub async fn finish(&self, status: StatusCode) -> bool {
         match self.enqueue(Some(status)) {
-            // A machine that joins could not ask for its response again.
+            // An unauthenticated success, such as a machine joining the cluster, is acknowledged even without
+            // a stored record, because that caller could not request the response again.
             Some(receipt) if status.as_u16() < 400 => {
                 receipt.stored().await || self.0.access.actor().is_none()
             }
@@ -266,7 +273,8 @@ impl AuditedCall {
     }
 }
 
-/// Records a request whose client disconnects: its change may have been made.
+/// Records the request with an unknown result if it is dropped before it finishes, as when its client
+/// disconnects. Its change may have been made.
 pub(crate) struct RecordOnDrop(pub(crate) AuditedCall);
 
 impl Drop for RecordOnDrop {

@@ -19,7 +19,7 @@ pub(crate) use call::RecordOnDrop;
 pub use call::{AuditedCall, Origin, PendingRecord, admit, current, in_transaction};
 pub use outbox::Outbox;
 
-/// The outbox of each service. The role table gives Aegis access to them.
+/// The key prefix of each service's outbox. The role table gives Aegis access to them.
 pub const OUTBOXES: [&str; 6] = [
     "/aegis/monitor/v1/requests/audit/",
     "/aegis/v1/requests/audit/",
@@ -28,19 +28,19 @@ pub const OUTBOXES: [&str; 6] = [
     "/kindling/v1/requests/audit/",
     "/plasmavmc/v1/api/audit/",
 ];
-/// The most events in one [`Entry`].
+/// Maximum number of events in one [`Entry`].
 pub const MAX_ENTRY_EVENTS: usize = 32;
 
-/// The value of a key in an outbox: events of one tenant.
+/// The value stored under one outbox key: a batch of events of a single tenant.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Entry {
     /// The format version.
     pub v: u32,
-    /// Oldest first.
+    /// The events, oldest first.
     pub events: Vec<Event>,
 }
 
-/// One request.
+/// The audit record of one request.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 #[expect(

@@ -1,4 +1,9 @@
-//! Records that wait in Chainfire for Aegis. Concurrent requests share one transaction, and each tenant has its own limit.
+//! The outbox, which stores audit records in Chainfire until Aegis collects them. Records of concurrent
+//! requests are written in one transaction, and each tenant has its own size limit.
+//!
+//! Records are queued in memory until they are written, so a crash loses them. A successful request therefore
+//! waits for its `Receipt` before it is acknowledged. The exception is a full Chainfire, which releases all
+//! waiting requests.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,21 +20,23 @@ use super::{Entry, Event, MAX_ENTRY_EVENTS};
 
 const VERSION: u32 = 1;
 const MAX_TXN_EVENTS: usize = 128;
-/// What one tenant may have waiting: about 4000 records.
+/// Maximum size of a tenant's uncollected records: about 4000 records.
 const MAX_TENANT_BYTES: usize = 2 << 20;
 const MAX_ADMINISTRATOR_BYTES: usize = 32 << 20;
-/// How often a tenant at its limit is measured again.
+/// Minimum time between two measurements of the outbox of a tenant that is at its limit.
 const MEASURE_PERIOD: Duration = Duration::from_secs(1);
-/// Records of one tenant that are kept in memory while Chainfire takes no writes.
+/// Maximum number of records per tenant that are queued in memory while writes to Chainfire fail.
 const MAX_QUEUED: usize = 2000;
-/// Recorded requests of one tenant that were refused before they did anything.
+/// Maximum number of refused requests without any effect that are recorded per tenant and `REFUSAL_PERIOD`.
 const MAX_REFUSALS: u32 = 600;
 const REFUSAL_PERIOD: Duration = Duration::from_secs(600);
+/// How long a successful request waits for its record to be stored.
 const SUCCESS_WAIT: Duration = Duration::from_secs(15);
+/// How long a refused request waits for its record to be stored.
 const REFUSAL_WAIT: Duration = Duration::from_secs(1);
 const RETRY: Duration = Duration::from_millis(250);
 
-/// A service's outbox.
+/// Writes a service's audit records to Chainfire.
 #[derive(Clone, Debug)]
 pub struct Outbox(Arc<Inner>);
 
@@ -44,6 +51,7 @@ struct Inner {
 #[derive(Debug, Default)]
 struct State {
     queue: VecDeque<Queued>,
+    /// Whether a writer task is running. There is at most one.
     is_writing: bool,
     last_failure: Option<ErrorKind>,
     tenants: HashMap<String, Usage>,
@@ -58,7 +66,7 @@ struct Queued {
 
 #[derive(Debug, Default)]
 struct Usage {
-    /// What was last measured, plus what this server has written since.
+    /// The size of the tenant's outbox at the last measurement, plus what this server has written since.
     bytes: usize,
     measured: Option<Instant>,
     refusals: u32,
@@ -77,17 +85,20 @@ impl Usage {
 }
 
 impl Queued {
+    /// Wakes the request that is waiting for this record.
     fn release(&mut self) {
         if let Some(done) = self.done.take() {
-            // The client may be gone.
+            // Ignore the error, because the client may have disconnected.
             let _ = done.send(());
         }
     }
 }
 
+/// Lets a request wait until its record is stored.
 pub(super) struct Receipt(oneshot::Receiver<()>);
 
 impl Receipt {
+    /// Returns whether the record was stored in time. Also returns `true` if Chainfire is full.
     pub(super) async fn stored(self) -> bool {
         matches!(timeout(SUCCESS_WAIT, self.0).await, Ok(Ok(())))
     }
@@ -98,7 +109,7 @@ impl Receipt {
 }
 
 impl Outbox {
-    /// The outbox below the prefix of a service's [`crate::RequestStore`].
+    /// Creates the outbox under the prefix of a service's [`crate::RequestStore`].
     #[must_use]
     pub fn new(client: &Client, prefix: &str, tasks: &Tasks) -> Self {
         Self(Arc::new(Inner {
@@ -117,6 +128,9 @@ impl Outbox {
         change(self.state().tenants.entry(tenant.to_owned()).or_default())
     }
 
+    /// Fails if the caller's tenant has too many uncollected records. The size is an estimate that only
+    /// grows, so it is measured again in Chainfire before a request is refused, at most once per
+    /// `MEASURE_PERIOD`.
     pub(super) async fn admit(&self, access: &RequestAccess, deletes: bool) -> Result<(), ApiError> {
         let Some(tenant) = access.tenant() else {
             return Ok(());
@@ -128,7 +142,8 @@ impl Outbox {
         let limit = match (access.is_administrator(), deletes) {
             (true, true) => usize::MAX,
             (true, false) => MAX_ADMINISTRATOR_BYTES,
-            // A leaked key that has used up the limit can still be revoked.
+            // Deletions get a higher limit, so that a leaked key that has filled the outbox can still be
+            // revoked.
             (false, true) => 2 * MAX_TENANT_BYTES,
             (false, false) => MAX_TENANT_BYTES,
         };
@@ -169,7 +184,7 @@ impl Outbox {
     }
 
     fn put(&self, tenant: &str, events: Vec<Event>) -> Op {
-        // Plain structs always serialize.
+        // Serializing a plain struct cannot fail.
         let value = serde_json::to_vec(&Entry { v: VERSION, events }).unwrap_or_default();
         self.usage(tenant, |usage| usage.bytes += value.len());
         Op::put(
@@ -178,6 +193,8 @@ impl Outbox {
         )
     }
 
+    /// Queues an event, and starts the writer task if it is not running. Returns `None` if the event is
+    /// skipped because the tenant has exceeded `MAX_REFUSALS`.
     pub(super) fn enqueue(&self, tenant: String, mut event: Event, did_nothing: bool) -> Option<Receipt> {
         if did_nothing {
             match self.usage(&tenant, Usage::count_refusal) {
@@ -213,7 +230,7 @@ impl Outbox {
         }
         let was_writing = std::mem::replace(&mut state.is_writing, true);
         drop(state);
-        // A runtime that shuts down drops its requests.
+        // Requests are also dropped while the runtime shuts down, when no task can be spawned.
         if !was_writing && tokio::runtime::Handle::try_current().is_ok() {
             let outbox = self.clone();
             self.0.tasks.spawn("audit outbox", Kind::Background, async move {
@@ -233,6 +250,8 @@ impl Outbox {
         (count > 0).then(|| state.queue.drain(..count).collect())
     }
 
+    /// Writes a batch and releases its requests. If the server shuts down first, logs all unwritten records
+    /// instead.
     async fn write(&self, mut batch: Vec<Queued>) {
         let puts = self.puts(batch.iter().map(|queued| (queued.tenant.as_str(), &queued.event)));
         let give_up = async {
@@ -250,12 +269,15 @@ impl Outbox {
         }
     }
 
+    /// Retries the transaction until it succeeds. Every attempt writes the same keys, so a lost
+    /// acknowledgement creates no duplicates.
     async fn commit(&self, puts: Vec<Op>, batch: &mut [Queued]) {
         while let Err(error) = self.0.client.txn(Txn::new().then(puts.clone())).await {
             if self.state().last_failure.replace(error.kind()).is_none() {
                 tracing::warn!(%error, "cannot store audit records; retrying");
             }
-            // A full store must not hold up the deletions that make room.
+            // If Chainfire is full, release the waiting requests, so that the deletions that free space are
+            // not blocked.
             if error.kind() == ErrorKind::ResourceExhausted {
                 batch
                     .iter_mut()

@@ -1,4 +1,5 @@
-//! What a request acts on, according to its path.
+//! Derives the target of an audit record, that is, the resource that a request acts on, from the request's
+//! path and body.
 
 use percent_encoding::percent_decode_str;
 use serde::Deserialize;
@@ -7,7 +8,8 @@ use crate::routes::is_parameter;
 
 const MAX_NAME_BYTES: usize = 253;
 
-/// Each parameter of a path with the collection that it selects from.
+/// Returns the value of each path parameter, paired with the preceding template segment, which names its
+/// collection.
 fn parameters<'a>(template: &'a str, path: &'a str) -> impl Iterator<Item = (&'a str, String)> {
     let pairs = template.split('/').zip(template.split('/').skip(1));
     pairs
@@ -21,7 +23,8 @@ fn parameters<'a>(template: &'a str, path: &'a str) -> impl Iterator<Item = (&'a
         })
 }
 
-/// Bounds user input, and hides a credential that was passed in place of its ID.
+/// Prepares user input for the audit log: limits its length, replaces control characters, and redacts a
+/// credential that was passed in place of its ID.
 fn printable(name: &str) -> String {
     let is_secret = matches!(name.split('.').collect::<Vec<_>>()[..], [kind, _, secret] if kind.starts_with("hearth-") && secret.len() >= 32);
     if is_secret {
@@ -48,7 +51,8 @@ pub(crate) fn project(template: &str, path: &str) -> Option<String> {
     parameters(template, path).find_map(|(collection, name)| (collection == "projects").then_some(name))
 }
 
-/// Such as `vm/web/snapshot/monday`. For a creation it ends in the kind, to which the new name is added.
+/// Returns the resource that the path names, such as `vm/web/snapshot/monday`. For a creation the result ends
+/// in the resource kind, and the new name is appended later.
 pub(crate) fn resource(template: &str, path: &str, creates: bool) -> String {
     let last = template.rsplit('/').next().unwrap_or_default();
     let mut parts: Vec<String> = parameters(template, path)
@@ -68,14 +72,14 @@ pub(crate) fn resource(template: &str, path: &str, creates: bool) -> String {
     parts.join("/")
 }
 
-/// The name or ID in a JSON body: all that the log takes from one.
+/// Returns the `name` or `id` field of a JSON body. Nothing else from a body is logged.
 pub(crate) fn name_in(body: &[u8]) -> Option<String> {
     #[derive(Deserialize)]
     struct Named {
         name: Option<String>,
         id: Option<String>,
     }
-    // serde would also read an array, by position.
+    // Accept only an object, because serde would also fill the struct from an array by position.
     let named: Named = serde_json::from_slice(body)
         .ok()
         .filter(|_| body.trim_ascii_start().starts_with(b"{"))?;

@@ -1,4 +1,5 @@
-//! Which responses end at a revocation, and whose streams count towards a project's limit.
+//! Tests of which responses are aborted when access is revoked, and of whose streams count towards a
+//! project's limit.
 
 use std::time::Duration;
 
@@ -39,7 +40,8 @@ async fn a_waiting_response_of_unknown_length_fails_at_a_revocation() {
     assert!(chunks.next().now_or_never().is_none());
 
     world.disable(user, "ada").unwrap();
-    // The timer comes first, so that its wake-up cannot stand in for that of the revocation.
+    // Poll the timer first. Otherwise its wake-up would poll the body too, and hide a missing wake-up from
+    // the revocation.
     let last = tokio::select! {
         biased;
         () = tokio::time::sleep(Duration::from_secs(10)) => None,

@@ -1,4 +1,4 @@
-//! Who gets a stored response, and how many streams a tenant may hold.
+//! Tests of who may receive a replayed response, and of how many streams a tenant may hold open.
 
 use super::{ADA, BOB, PUT, ROOT, Service};
 

@@ -1,4 +1,4 @@
-//! The limits of each kind of caller, and when a request stops waiting for its record.
+//! Tests of the outbox limit for each kind of caller, and of when a request stops waiting for its record.
 
 use std::net::TcpListener;
 
@@ -10,7 +10,7 @@ use iam_client::{Node, Role};
 
 use super::*;
 
-/// An outbox that never starts its writer.
+/// Returns an outbox that never starts its writer task.
 fn idle_outbox(store: &TcpListener) -> Outbox {
     let config = ClientConfig::new([store.local_addr().unwrap().to_string()]);
     let client = Client::connect(&config, None).unwrap();
@@ -41,7 +41,7 @@ async fn deletions_and_administrators_have_higher_limits() {
     let admits = async |access: &RequestAccess, deletes: bool, bytes: usize| {
         outbox.usage(&access.tenant().unwrap(), |usage| {
             usage.bytes = bytes;
-            // A measurement in the future stays fresh however slowly the test runs.
+            // Date the measurement in the future, so that it is not repeated however slowly the test runs.
             usage.measured = Some(Instant::now() + Duration::from_secs(3600));
         });
         outbox.admit(access, deletes).await.is_ok()

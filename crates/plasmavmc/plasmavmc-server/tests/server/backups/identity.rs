@@ -1,4 +1,4 @@
-//! What a restored guest knows itself by.
+//! Tests which identity (instance id, NIC addresses and disk serials) a restored guest receives.
 
 use serde_json::json;
 
@@ -6,11 +6,11 @@ use super::{Fixture, body};
 use crate::harness::{name, until};
 use crate::lifecycle::{gone, settled};
 
-/// The instance id, the NICs and the disk serials that the node is told.
+/// Returns the instance id, NICs and disk serials in the VM's latest assignment to its node.
 async fn identity(it: &Fixture, vm: &str) -> [String; 3] {
     let vm = settled(&it.client, &it.project, vm).await;
     let id = vm.id.to_string();
-    let spec = until("the node has the VM's last change", async || {
+    let spec = until("the node has the VM's latest generation", async || {
         let mut assignments = it.agent.guests().into_iter().map(|guest| guest.assignment);
         assignments
             .find(|held| held.vm_id == id && held.generation >= vm.generation)?

@@ -1,4 +1,4 @@
-//! What all jobs share: an operation, cancellation, and what becomes of them when their server dies.
+//! Tests of behaviour common to all jobs: their operations, cancellation, and recovery after a server crash.
 
 use axum::routing::get;
 use hearth_types::ErrorKind;
@@ -15,12 +15,13 @@ use crate::crash::insist;
 use crate::harness::{PATIENCE, until};
 use crate::volumes::{is, wanted};
 
-/// The VM `web`, the detached volumes `in` and `out`, and a web server with an image. The user `olga` sends the requests.
+/// Test fixture with the VM `web`, the detached volumes `in` and `out`, and a web server that serves an
+/// image. Requests are sent as the user `olga`.
 pub(super) struct Jobs {
     pub(super) it: Fixture,
     token: String,
     image_url: String,
-    /// Each ends with the status and body of its response.
+    /// Requests in flight. Each task returns the status and body of its response.
     requests: JoinSet<reqwest::Result<(u16, String)>>,
     _web_server: JoinSet<std::io::Result<()>>,
 }
@@ -29,7 +30,7 @@ fn image() -> Vec<u8> {
     [vec![7; 510], vec![0x55, 0xaa]].concat()
 }
 
-/// A VM stream with two disks.
+/// Returns an encoded VM import stream with two disks.
 pub(crate) fn vm_stream() -> Vec<u8> {
     let disk = json!({"name": "disk", "bus": "scsi", "size_bytes": MIB});
     let header = format!(
@@ -82,6 +83,7 @@ impl Jobs {
         }
     }
 
+    /// Sends the request that starts a job of this `kind`, without waiting for the response.
     fn send(&mut self, kind: &str) {
         let tls = plasmavmc_client::tls_from_ca(self.it.cluster.ca_pem().as_bytes()).unwrap();
         let http = reqwest::Client::builder()
@@ -127,7 +129,7 @@ impl Jobs {
             .unwrap()
     }
 
-    /// Starts a job that hangs at a fail point.
+    /// Starts a job of this `kind`, waits until it blocks at the fail point, and returns its operation.
     pub(super) async fn stall(&mut self, kind: &str, point: &str) -> Operation {
         let reached = self.it.server.fail_points.arm(point);
         self.send(kind);
@@ -135,7 +137,7 @@ impl Jobs {
         self.last(kind, |_| true).await
     }
 
-    /// The newest operation of a kind, once it passes `check`.
+    /// Waits until the newest operation of this `kind` passes `check`, and returns it.
     async fn last(&self, kind: &str, check: fn(&Operation) -> bool) -> Operation {
         until(kind, async || {
             let all = insist("listing", async || {
@@ -149,6 +151,8 @@ impl Jobs {
         .await
     }
 
+    /// Waits for the newest operation of this `kind` to end and checks its state and detail. Returns its
+    /// error message, which is empty if it succeeded.
     async fn expect(&self, kind: &str, state: OperationState, detail: &str) -> String {
         let ended = self.last(kind, |operation| operation.ended_at.is_some()).await;
         assert!(
@@ -230,7 +234,7 @@ async fn a_job_is_cancelled_only_with_its_permission_and_changes_nothing() {
         (0, 0, 2)
     );
 
-    // A second upload waits for the first, and runs when that is cancelled.
+    // A second upload waits for the first, and runs once the first is cancelled.
     let first = jobs.stall("upload_volume", "job.copied").await;
     jobs.send("upload_volume");
     let second = jobs
@@ -244,7 +248,7 @@ async fn a_job_is_cancelled_only_with_its_permission_and_changes_nothing() {
         .await;
     assert_eq!(jobs.it.volume_filling("in").await, 9);
 
-    // Other members do not learn a signed URL.
+    // The operation must not reveal the query of a signed URL to other project members.
     jobs.image_url += "-missing?secret";
     jobs.send("download_image");
     let failed = jobs
@@ -308,7 +312,7 @@ async fn image_jobs_outlive_their_server_and_transfers_end_with_it() {
 async fn a_job_that_an_older_release_has_stored_is_run() {
     let mut jobs = Jobs::start().await;
     let store = jobs.it.cluster.store.clone();
-    // No job runs while another server seems to lead.
+    // Occupy the leadership key, so that no job runs before its record has been rewritten.
     let election = "/plasmavmc/v1/leadership";
     store.put(election, "another").await.unwrap();
     jobs.it.server = jobs
@@ -373,7 +377,7 @@ async fn an_unfinished_vm_import_leaves_nothing() {
             .expect("import_vm", OperationState::Failed, "no VM was imported")
             .await;
         assert!(why.contains(failure), "{why}");
-        until("only what was there before is left", async || {
+        until("the import's records are removed", async || {
             ((
                 jobs.count("vms/").await,
                 jobs.count("volumes/").await,

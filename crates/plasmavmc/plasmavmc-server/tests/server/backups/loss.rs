@@ -1,4 +1,4 @@
-//! Missing repositories, volatile directories, and what retention must keep.
+//! Tests that guard against losing backups: missing repositories, volatile directories, and retention.
 
 use std::fs;
 
@@ -56,7 +56,8 @@ async fn a_repository_in_memory_is_copied_to_the_data_directory() {
         "would be lost",
     );
 
-    // As an earlier release would have stored it.
+    // Move the repository to tmpfs and edit the record directly, because only an earlier release accepted
+    // such a target.
     let volatile = memory.path().join("repository");
     assert!(
         std::process::Command::new("mv")
@@ -121,10 +122,11 @@ async fn retention_keeps_the_last_good_backup_of_every_disk() {
     assert_eq!(
         good.len(),
         3,
-        "the last with the volume, the last with the UEFI variables, and the newest"
+        "retention keeps the last backup with the volume, the last with UEFI variables, and the newest"
     );
 
-    // The next backup reuses chunks that have rotted since a manual backup stored them.
+    // Corrupt the chunks that a manual backup has just stored. The next scheduled backup reuses them, so it
+    // must fail without pruning the good backups.
     let intact = it.chunks();
     it.fill(&format!("{}/root", web.id), 3);
     it.back_up("web").await;

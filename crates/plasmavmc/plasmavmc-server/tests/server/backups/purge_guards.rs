@@ -1,4 +1,5 @@
-//! What the purge of a project and the clean-up after a restore may not destroy.
+//! Checks that a project purge and the clean-up after a cancelled restore do not destroy data that must be
+//! kept.
 
 use hearth_types::ProjectId;
 use iam_client::projects::service::PATH;
@@ -15,7 +16,7 @@ impl Fixture {
         self.cluster.world.authorizer().project(&self.project).unwrap().id
     }
 
-    /// Requests a purge with the certificate of `caller`. The error is the body of the refusal.
+    /// Requests a purge of `project` with the certificate of `caller`. On failure, returns the response body.
     pub(super) async fn purge_as(&self, caller: &str, project: ProjectId) -> Result<(), String> {
         let tls = self.cluster.identity(caller).client_config().as_ref().clone();
         let http = reqwest::Client::builder()
@@ -30,7 +31,8 @@ impl Fixture {
         Err(response.text().await.unwrap())
     }
 
-    /// Cancels a restore of `backup`, whose new volume has been given deletion protection.
+    /// Cancels a restore of `backup` after enabling deletion protection on its new volume, and checks that
+    /// the volume still exists.
     pub(super) async fn check_protected_volume_is_kept(&self, backup: &str) {
         let stuck = self.server.fail_points.arm("restore.copied");
         let job = self.restore(backup, json!({"name": "kept"})).await.unwrap();
@@ -51,7 +53,8 @@ impl Fixture {
         self.client.get_volume(&self.project, &volume).await.unwrap();
     }
 
-    /// Purges another project, and then the fixture's own, which must have one backup and no job.
+    /// Purges another project, and then the fixture's own project, which must have exactly one backup and no
+    /// job.
     pub(super) async fn check_purges(&self) {
         let other = self.cluster.world.project("other").unwrap();
         let store = &self.cluster.store;
@@ -64,7 +67,7 @@ impl Fixture {
                 .unwrap();
         };
 
-        // The server has the repository open, but must not use it for a changed record.
+        // The server has the repository open, but must not use that handle after the target's record changes.
         let original: TargetRecord = serde_json::from_slice(&intact).unwrap();
         let mut changed = [original.clone(), original.clone(), original.clone()];
         changed[0].secrets.clear();

@@ -1,4 +1,4 @@
-//! Requests that arrive during a backup.
+//! Tests of requests that arrive during a backup and are queued behind it.
 
 use hearth_types::ErrorKind;
 use iam_client::{Node, Role};
@@ -15,7 +15,8 @@ use crate::crash::insist;
 use crate::harness::{PATIENCE, name, until};
 use crate::lifecycle::settled;
 
-/// The VM `web` with the snapshot `s`, and the operation of its backup, which hangs before it commits.
+/// Creates the VM `web` with the snapshot `s`, and starts a backup that blocks before it commits. Returns the
+/// fixture and the backup's operation id.
 async fn backing_up() -> (Fixture, String) {
     let it = Fixture::start().await;
     it.vm(json!({"name": "web"}), 1).await;
@@ -39,7 +40,9 @@ async fn hanging_backup(it: &Fixture) -> BackupJob {
     backup
 }
 
-/// The VM `web`, a backup of it with 1 in its disk, and a second one with 2, which hangs before it commits.
+/// Creates the VM `web` and backs it up with its disk filled with 1. Then fills the disk with 2 and starts a
+/// second backup, which blocks before it commits. Returns the fixture, the first backup's id and the second
+/// backup's job.
 async fn backing_up_again() -> (Fixture, String, BackupJob) {
     let it = Fixture::start().await;
     let vm = it.vm(json!({"name": "web"}), 1).await;
@@ -58,7 +61,7 @@ async fn operation(it: &Fixture, id: &Option<String>) -> Operation {
 
 async fn ended(it: &Fixture, id: &Option<String>) -> Operation {
     until("the operation ends", async || {
-        Some(operation(it, id).await).filter(|it| it.ended_at.is_some())
+        Some(operation(it, id).await).filter(|current| current.ended_at.is_some())
     })
     .await
 }
@@ -142,7 +145,8 @@ async fn no_data_is_discarded_after_a_failed_backup() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stop_goes_first_and_a_queued_request_is_cancelled_with_its_permission() {
-    let ((it, _), web) = (backing_up().await, name("web"));
+    let (it, _) = backing_up().await;
+    let web = name("web");
     let deleted = it.client.delete_vm(&it.project, &web).await.unwrap();
     let stopped = it
         .client
@@ -271,7 +275,7 @@ async fn a_queued_export_reads_the_disks_before_a_later_restore() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_forced_stop_ends_the_shutdown_for_a_restore_and_outlasts_the_restore() {
     let it = Fixture::start().await;
-    // With `Running`, the node has not reported the shutdown yet.
+    // `GuestState::Running` covers the case where the node has not reported the shutdown yet.
     for (vm, reported) in [("web", GuestState::Stopping), ("db", GuestState::Running)] {
         let id = it.vm(json!({"name": vm}), 1).await.id;
         let backup = it.back_up(vm).await;

@@ -1,4 +1,4 @@
-//! Restores under a new name and in place, and what a failed one leaves.
+//! Tests of restores under a new name and in place, and of the state that a failed restore leaves.
 
 use plasmavmc_client::types::{VmState, VolumeState};
 use serde_json::json;
@@ -107,7 +107,8 @@ async fn a_restore_in_place_replaces_everything_or_nothing() {
     assert_eq!((vm.id, vm.state, vm.vcpus), (original.id, VmState::Running, 1));
     assert_eq!((it.filling(&root), it.volume_filling("later").await), (1, 9));
 
-    // The volume is gone from the VM, so the next restore has to create one; and the backup is corrupt.
+    // Detach the volume, so that the next restore has to create one, and corrupt the backup, so that the
+    // restore fails.
     client.detach_volume(project, &name("data")).await.unwrap();
     crate::volumes::is(client, project, "data", VolumeState::Available).await;
     it.fill(&root, 8);

@@ -1,4 +1,4 @@
-//! Schedules: selection, missed runs and retention.
+//! Tests of backup schedules: VM selection, missed runs and retention.
 
 use plasmavmc_client::backups::BackupScheduleRun;
 use plasmavmc_client::types::PageQuery;
@@ -8,6 +8,7 @@ use super::{Fixture, body, refused};
 use crate::harness::{name, until};
 use crate::restore::mark_as_restored;
 
+/// Waits until the latest run of the schedule `nightly` has ended, and returns that run.
 pub(super) async fn finished_run(it: &Fixture) -> BackupScheduleRun {
     until("the run ends", async || {
         let schedule = it
@@ -57,7 +58,7 @@ async fn a_schedule_makes_up_for_missed_runs_once_and_prunes_only_its_own_backup
         "schedule `nightly`",
     );
 
-    // As if the cluster had been down for three years.
+    // Backdate the schedule to simulate a cluster that was down for three years.
     let stored = it
         .cluster
         .store
@@ -99,7 +100,8 @@ async fn a_schedule_makes_up_for_missed_runs_once_and_prunes_only_its_own_backup
         ]
     );
     assert_eq!((&backups[0].id, &*backups[2].consistency), (&manual, "stopped"));
-    // The fillings 1, 2, 5 and 6 are left, each with one chunk of data and one of index.
+    // The remaining backups hold disks filled with 1, 2, 5 and 6. Each has one data chunk and one index
+    // chunk.
     it.until_chunks(8).await;
 
     let update = json!({"selection": {"vms": ["scratch", "db"]}, "enabled": false});
@@ -119,7 +121,7 @@ async fn a_schedule_makes_up_for_missed_runs_once_and_prunes_only_its_own_backup
     assert_eq!(it.backups().await.len(), 6);
 }
 
-/// Runs the schedule, and returns the ids of the backups and snapshots that are left, oldest first.
+/// Runs the schedule, and returns the ids of the remaining backups and snapshots, oldest first.
 async fn left_after_run(it: &Fixture) -> Vec<String> {
     it.client
         .run_backup_schedule(&it.project, &name("nightly"))
@@ -169,7 +171,7 @@ async fn check_restored_schedule(snapshot: bool) {
     let keep_one = json!({"retention": {"keep_last": 1}});
     left_after_run(&it).await;
     let old = left_after_run(&it).await;
-    // The retention in Chainfire's backup.
+    // Simulate a restore of Chainfire that brings back a stricter retention.
     assert_eq!(update(keep_one.clone()).await, None);
     mark_as_restored(&it.cluster).await;
 
@@ -177,7 +179,10 @@ async fn check_restored_schedule(snapshot: bool) {
     let first = left_after_run(&it).await;
     let second = left_after_run(&it).await;
     assert!(second.starts_with(&old), "{old:?} became {second:?}");
-    assert!(second.len() == 3 && second != first, "newer ones rotate");
+    assert!(
+        second.len() == 3 && second != first,
+        "backups taken after the restore are still pruned"
+    );
 
     assert_eq!(update(keep_one).await, None);
     assert_eq!(left_after_run(&it).await.len(), 1);

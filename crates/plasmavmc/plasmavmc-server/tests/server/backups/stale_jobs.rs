@@ -1,4 +1,5 @@
-//! Chainfire is restored from a backup that was taken during a job, whose VM has been in use since.
+//! Tests of jobs that reappear when Chainfire is restored from a backup taken while they ran. Their VMs have
+//! been in use since, so resuming or undoing such a job would destroy newer data.
 
 use plasmavmc_client::types::{OperationState, VmState, VolumeState};
 use serde_json::json;
@@ -15,7 +16,8 @@ use crate::volumes::{is, wanted};
 
 const NEW_DATA: u8 = 7;
 
-/// Keeps the records as they are, as those of a backup, and gives the VM and the volume newer data.
+/// Simulates a restore of Chainfire: restarts the server with the current records marked as restored, and
+/// writes newer data to the VM's root disk and the volume.
 async fn restore_chainfire(mut it: Fixture, vm: &str, volume: &str) -> Fixture {
     let vm = it.client.get_vm(&it.project, &name(vm)).await.unwrap();
     let volume = it.client.get_volume(&it.project, &name(volume)).await.unwrap();
@@ -39,6 +41,7 @@ async fn assert_data_is_kept(it: &Fixture, vm: &str, volume: &str) {
     assert_eq!(settled(&it.client, &it.project, vm).await.state, VmState::Running);
 }
 
+/// Simulates a restore of Chainfire, and checks that `operation` fails and leaves the newer data intact.
 async fn check_abandoned(it: Fixture, operation: &str, vm: &str, volume: &str) -> Fixture {
     let it = restore_chainfire(it, vm, volume).await;
     let ended = until("the job ends", async || {

@@ -1,4 +1,4 @@
-//! Targets, their secrets, and who sees which backups.
+//! Tests of backup targets, their secrets, and which projects can access which backups.
 
 use iam_client::{Node, Role};
 use plasmavmc_client::backups::BackupFilter;
@@ -74,7 +74,7 @@ async fn a_project_reaches_only_its_own_backups_and_another_cluster_reaches_all(
         refused(eve.list_backups(&other, &on_nas).await, "target `nas` not found");
     }
 
-    // The new cluster's project has the same name and another id.
+    // The project in the new cluster has the same name but a different id.
     let new = Fixture::with_repository(Some(&it.repository)).await;
     let id = new.cluster.world.authorizer().project(&new.project).unwrap().id;
     let ada = new.cluster.client(
@@ -95,7 +95,7 @@ async fn a_project_reaches_only_its_own_backups_and_another_cluster_reaches_all(
     check_withdrawn_target(&it).await;
 }
 
-/// Takes the target from the project of the VM `web`, which then has no way to write to it.
+/// Revokes the project's access to the target, and checks that neither backups nor schedules can write to it.
 async fn check_withdrawn_target(it: &Fixture) {
     let client = &it.client;
     let nightly = name("nightly");
@@ -179,7 +179,8 @@ async fn a_target_is_checked_on_every_server() {
         [""; 0]
     );
 
-    // A server in this process sees the same files, so the test answers for one that does not.
+    // All servers in this process see the same files. The test therefore registers a fake server, and
+    // responds to the probe on its behalf that the file is missing.
     let store = &it.cluster.store;
     let third = "127.0.0.1:1";
     store

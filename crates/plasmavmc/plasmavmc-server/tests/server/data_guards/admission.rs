@@ -1,4 +1,4 @@
-//! Disks that unfinished work still needs.
+//! Tests that admission refuses requests on disks that unfinished work still needs.
 
 use hearth_types::VolumeId;
 use plasmavmc_core::StorageClass;
@@ -97,7 +97,8 @@ async fn a_disk_is_not_given_up_while_unfinished_work_needs_it() {
     assert!(check_transferable(store, &vm(&on_hold)).await.is_err());
     check_transferable(store, &vm(&json!({}))).await.unwrap();
 
-    // The volume was detached in generation 5, and no report lists it.
+    // The volume was detached in generation 5, and no report lists it. It becomes free only after a report
+    // that has reached that generation and has a complete list of volumes.
     for (generation, is_complete, is_free) in [(4, true, false), (5, false, false), (5, true, true)] {
         records.reset().await;
         let mut leaving = attached_volume(StorageClass::Shared);

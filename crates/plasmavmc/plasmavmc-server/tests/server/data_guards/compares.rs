@@ -1,4 +1,5 @@
-//! A change that was decided on a record fails if that record changes before the commit.
+//! Tests of transaction guards: a change must fail to commit if a record that it was based on has changed
+//! since it was read.
 
 use chainfire_client::Op;
 use plasmavmc_client::guard;
@@ -17,10 +18,10 @@ use serde_json::json;
 use super::{IMAGE, LEADER, PROJECT, Records, VM, VOLUME, healthy, leader, lost, record, trash_item};
 use crate::harness::name;
 
-/// What another server does between a read and the commit.
+/// A write by another server between the read and the commit.
 #[derive(Debug)]
 enum Race {
-    /// Writes the key with its value, or creates it.
+    /// Rewrites the key with its current value, which changes its revision, or creates the key.
     Write(String),
     Delete(String),
 }
@@ -69,7 +70,8 @@ pub(super) fn migration() -> MigrationRecord {
 }
 
 impl Records {
-    /// Checks that `commit` fails after each race, and succeeds without one. `read` starts from a VM with a shared volume.
+    /// Checks that `commit` fails after each race, and succeeds without one. Before each `read`, the store is
+    /// reset to one VM with a shared volume.
     async fn check_races<T>(
         &self,
         what: &str,
@@ -323,7 +325,7 @@ async fn no_change_to_a_disk_overwrites_a_concurrent_one() {
         .await;
 
     records
-        .check_write_set("forgetting a record", &[vm_changes()], async || {
+        .check_write_set("deleting a record", &[vm_changes()], async || {
             forgetting(&keys::vm(PROJECT, VM), records.vm().await.revision)
         })
         .await;
@@ -444,6 +446,6 @@ async fn a_security_group_is_not_deleted_while_a_vm_joins_it() {
     assert_eq!(
         stored_quota.revision,
         records.vm().await.revision,
-        "a deletion notices the new member by this write"
+        "joining must rewrite the quota record, so that a concurrent deletion fails"
     );
 }

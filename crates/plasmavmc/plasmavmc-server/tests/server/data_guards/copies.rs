@@ -1,4 +1,4 @@
-//! Which copy of a disk counts: replicas, failovers, migrations, moves and deletions.
+//! Tests of which copy of a disk is authoritative after replication, failover, migration, moves and deletion.
 
 use chainfire_client::Op;
 use hearth_types::Name;
@@ -20,7 +20,8 @@ use uuid::Uuid;
 use super::compares::migration;
 use super::{IMAGE, Records, VM, VOLUME, attached_volume, healthy, lost, record, vm, volume};
 
-/// The `disks` of a VM whose last replication, in generation 5, copied `disks` to the healthy node.
+/// Returns changes to a VM record that say that its last replication, in generation 5, copied `disks` to the
+/// healthy node.
 pub(super) fn replicated(disks: &Value) -> Value {
     let mut replication = json!(Replication::new(healthy(), 60));
     replication["last"] = json!({
@@ -109,7 +110,7 @@ fn a_vm_boots_only_from_a_replica_of_its_present_boot_disk() {
         (json!({&volume: ""}), 5, true),
         (json!({&volume: ""}), 6, false),
         (json!({}), 5, false),
-        // The root disk has moved into the volume since.
+        // The root disk was converted to the volume after this replication.
         (json!({"root": "", &volume: ""}), 5, false),
     ] {
         let mut vm = with_local_volume(&replicated(&disks), attached_in_generation);
@@ -204,7 +205,7 @@ async fn a_failover_or_migration_keeps_the_old_disks_and_fences_their_holder() {
     records.put(&keys::evicted(&healthy(), VM), &superseded).await;
     assert!(
         !records.fail_over().await,
-        "the target has yet to put an older copy into its trash"
+        "the target has not yet moved its older copy to the trash"
     );
 
     records.store.forget_evicted(&healthy(), VM).await.unwrap();
@@ -263,11 +264,7 @@ async fn a_failover_or_migration_keeps_the_old_disks_and_fences_their_holder() {
             is_moved,
             "{class:?}, {removed_key:?}"
         );
-        assert_eq!(
-            after.next_epoch(),
-            5,
-            "the migration's epoch is never given out again"
-        );
+        assert_eq!(after.next_epoch(), 5, "the migration's epoch is never reused");
         assert_eq!(records.volume().await.value.volume.epoch > volume_epoch, is_moved);
     }
 }

@@ -1,4 +1,5 @@
-//! What follows from a node's report of what it holds, and from the lack of one.
+//! Tests of how the control plane handles a node's inventory of VMs and volumes, and nodes that have not
+//! reported one.
 
 use hearth_types::Name;
 use plasmavmc_client::agent::{Assignment, HeldVolume, Holdings, HoldingsReply, MigrateIn};
@@ -41,7 +42,8 @@ async fn an_orphan_is_recorded_and_forgotten_only_on_the_word_of_its_node() {
         ..HeldVolume::default()
     });
 
-    // The node may have deleted them since it made the list.
+    // The node may have deleted the VM and the volume since it built its inventory, so it must confirm them
+    // first.
     let reply = records.report_holdings(&lost(), &both).await;
     assert_eq!(reply.unconfirmed, [VM.to_string(), VOLUME.to_string()]);
     assert!(!records.has_key(&volume_key(VOLUME)).await);
@@ -68,7 +70,7 @@ async fn an_orphan_is_recorded_and_forgotten_only_on_the_word_of_its_node() {
     records.report_holdings(&lost(), &nothing).await;
     assert!(
         records.has_key(&volume_key(VOLUME)).await,
-        "it may only be unmounted"
+        "a shared volume may be missing only because its storage is not mounted"
     );
 
     assert_eq!(records.store.free_network_number().await.unwrap(), Some(1));
@@ -111,7 +113,7 @@ async fn only_a_replaced_copy_of_a_vm_leaves_its_node_and_it_goes_to_the_trash()
     }
 }
 
-/// A node creates a root disk anew unless the record says that it exists.
+/// A node creates a new root disk unless the VM's record says that one exists.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_root_disk_of_an_older_vm_is_recorded_if_it_has_ever_existed() {
     let records = Records::start().await;

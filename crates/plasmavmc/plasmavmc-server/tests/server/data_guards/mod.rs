@@ -1,5 +1,5 @@
-//! The checks that keep the store from losing a disk, one at a time. The tests write records and call the store.
-//! Only those in `requests` run a server.
+//! Tests of the individual checks that protect disks from being lost. They write records directly and call
+//! `Store`. Only the tests in `requests` run a server.
 
 mod admission;
 mod compares;
@@ -35,7 +35,7 @@ const IMAGE: ImageId = ImageId::from_uuid(Uuid::from_u128(4));
 const LEADER: &str = "/plasmavmc/test-leader";
 const MIB: u64 = 1 << 20;
 
-/// The node that has the VM. It has lost its session and its lease.
+/// The node that hosts the VM. It has lost its session and its lease.
 fn lost() -> Name {
     name("lost")
 }
@@ -49,7 +49,7 @@ fn leader() -> chainfire_client::Compare {
     chainfire_client::Compare::exists(LEADER)
 }
 
-/// Deserializes `base` with the fields of `changes`.
+/// Deserializes `base` after overriding its fields with those in `changes`.
 fn record<T: DeserializeOwned>(mut base: Value, changes: &Value) -> T {
     for (field, value) in changes.as_object().unwrap() {
         base[field] = value.clone();
@@ -69,7 +69,7 @@ fn vm(changes: &Value) -> VmRecord {
     record(base, changes)
 }
 
-/// A finished volume without a holder. A local one is on the lost node.
+/// A fully created volume without a holder. If it is local, it is stored on the lost node.
 fn volume(class: StorageClass) -> VolumeRecord {
     let mut state = Volume::new(class, lost().as_str(), MIB).freed();
     state.made = true;
@@ -86,7 +86,7 @@ fn attached_volume(class: StorageClass) -> VolumeRecord {
     record
 }
 
-/// The VM's root disk in the trash of the lost node, since 1970.
+/// A trash item, created at time 0, that holds the VM's root disk on the lost node.
 fn trash_item(changes: &Value) -> TrashRecord {
     let base = json!({
         "version": 1, "id": Uuid::from_u128(5), "project_id": PROJECT, "reason": "deleted", "state": "kept",
@@ -96,6 +96,7 @@ fn trash_item(changes: &Value) -> TrashRecord {
     record(base, changes)
 }
 
+/// Test fixture that reads and writes records in Chainfire directly.
 struct Records {
     store: Store,
     cluster: Cluster,
@@ -108,7 +109,7 @@ impl Records {
         Self { store, cluster }
     }
 
-    /// Leaves only the two nodes and the leader's key.
+    /// Deletes all records, then recreates the cluster record, the two nodes and the leader's key.
     async fn reset(&self) {
         self.write(vec![chainfire_client::Op::delete_prefix("/plasmavmc/")])
             .await;
@@ -163,7 +164,7 @@ impl Records {
         self.put(&keys::volume(PROJECT, VOLUME), volume).await;
     }
 
-    /// Stores the VM with `changes` and an attached volume.
+    /// Stores the VM, modified by `changes`, together with an attached volume.
     async fn put_vm_with_volume(&self, class: StorageClass, changes: &Value) {
         let volume = attached_volume(class);
         let mut vm = vm(changes);
@@ -203,7 +204,7 @@ impl Records {
         self.store.client().get(key).await.unwrap().is_some()
     }
 
-    /// Makes the records look like those of a restored backup. No node has reported since.
+    /// Marks the records as restored from a backup of Chainfire, with no node having reported since.
     async fn restore_cluster(&self) {
         let mut info = json!(self.store.cluster(None).await.unwrap());
         info["chainfire"] = json!(1);

@@ -1,4 +1,4 @@
-//! Requests that are refused in states which simulated agents pass too quickly, or never reach.
+//! Tests of requests that are refused in states that simulated agents leave too quickly, or never reach.
 
 use std::fmt::Debug;
 
@@ -33,7 +33,7 @@ async fn an_image_outlives_an_unfinished_volume_and_the_marker_of_an_earlier_ima
 
     let marker = Deferred::new(None, &tiny, image.created_at_ms - 1);
     records.write(vec![marker.write(deferred::IMAGES).unwrap()]).await;
-    // Each deletion also processes the markers.
+    // Deleting any image also processes the markers for deferred deletions.
     records.cluster.import(&client, "unused").await;
     client.delete_image(&name("unused")).await.unwrap();
     until("the marker is gone", async || {

@@ -1,4 +1,5 @@
-//! What a restore from the trash, or an adoption, must neither overwrite nor take from another VM.
+//! Tests that a restore from the trash or an adoption neither overwrites data that is still needed nor takes
+//! resources from another VM.
 
 use hearth_service::error::ApiError;
 use hearth_types::VmId;
@@ -27,7 +28,7 @@ fn stopped_vm(changes: &Value) -> VmRecord {
     vm
 }
 
-/// Its snapshot includes the volume.
+/// A stopped VM with a snapshot that was taken at `time_ms` and includes the volume.
 fn vm_with_snapshot_at(time_ms: i64) -> VmRecord {
     let mut vm = stopped_vm(&with_snapshot("ready"));
     vm.snapshots.entries[0].id = id_at(time_ms);
@@ -126,7 +127,8 @@ async fn only_a_stopped_vm_that_loses_nothing_else_is_overwritten() {
         assert_outcome(records.overwrite(&item).await, refusal, case);
     }
 
-    // The superseded disks have the snapshots from before the failover, and all others have the later ones.
+    // Disks that the failover superseded contain the snapshots taken before it. Other trashed disks contain
+    // the snapshots taken after it.
     let failover =
         json!({"replica": "", "volumes": [], "from": healthy(), "at_ms": 2000, "replica_age_s": 0});
     for (reason, snapshot_at_ms, refusal) in [
@@ -248,7 +250,8 @@ async fn a_restore_takes_no_id_volume_or_address_that_is_in_use() {
         }
     }
 
-    // The release of a VM frees the address that its record has.
+    // Releasing a VM frees the address in its record, so an orphan whose address conflicts must be stored
+    // without one.
     for conflict in [false, true] {
         records.reset().await;
         let orphan = OrphanVm {

@@ -1,4 +1,4 @@
-//! What the background tasks must leave alone.
+//! Tests of records and claims that the background tasks must not remove.
 
 use chainfire_client::Op;
 use hearth_types::Name;
@@ -27,7 +27,8 @@ impl Records {
         self.store.sweep(&leader(), 0, STUCK_MS).await.unwrap();
     }
 
-    /// Such a claim keeps the node from being removed.
+    /// Reconciles the node's volume claims, and returns whether it has any. A claim prevents the node from
+    /// being removed.
     async fn has_volume_claim(&self, node: &Name) -> bool {
         self.store.reconcile_volume_claims(node).await.unwrap();
         self.node(node).await.alloc.value.alloc.volumes().count() > 0
@@ -239,7 +240,7 @@ async fn a_deferred_deletion_spares_a_security_group_that_is_used_or_newer() {
     let records = Records::start().await;
     let web = name("web");
     let key = keys::security_group(PROJECT, &web);
-    // Both groups have a rule that names `web`.
+    // Every group built here has a rule that refers to the group `web`.
     let group = |group_name: &str| SecurityGroupRecord {
         version: 1,
         name: name(group_name),

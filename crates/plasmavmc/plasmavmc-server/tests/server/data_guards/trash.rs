@@ -1,4 +1,4 @@
-//! Which trash entries a node is ordered to destroy.
+//! Tests of which trash entries a node is ordered to purge.
 
 use chainfire_client::Op;
 use hearth_types::Name;
@@ -14,12 +14,14 @@ use super::{LEADER, PROJECT, Records, VM, healthy, leader, lost, trash_item, vm}
 
 pub(super) const RETENTION_MS: i64 = 3_600_000;
 
-/// An item id that was made at this time.
+/// Returns a UUIDv7 with this timestamp, for use as an item id.
 pub(super) fn id_at(time_ms: i64) -> Uuid {
     uuid::Builder::from_unix_timestamp_millis(time_ms.unsigned_abs(), &[0; 10]).into_uuid()
 }
 
 impl Records {
+    /// Reports `entries` as the node's trash for `class`, and returns whether the node is ordered to purge
+    /// anything.
     pub(super) async fn is_purged(&self, node: &Name, class: StorageClass, entries: &[String]) -> bool {
         let entries = entries.iter().map(|name| TrashEntry {
             name: name.clone(),
@@ -98,7 +100,7 @@ async fn only_items_that_have_expired_or_were_purged_are_destroyed() {
     records.put(&keys::evicted(&lost(), VM), &evicted).await;
     assert!(
         !records.is_purged(&lost(), StorageClass::Local, &[]).await,
-        "it is not in the trash yet"
+        "the node has not moved the evicted VM to the trash yet"
     );
 }
 
@@ -145,6 +147,6 @@ async fn an_entry_without_a_record_is_destroyed_only_if_it_is_old_and_unwanted()
     let sibling = format!("{old}.{}.deleted", Uuid::max());
     assert!(
         !records.is_purged(&lost(), StorageClass::Local, &[sibling]).await,
-        "its item is kept"
+        "the entry belongs to an item that has not expired"
     );
 }

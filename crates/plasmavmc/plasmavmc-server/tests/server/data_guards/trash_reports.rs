@@ -1,4 +1,4 @@
-//! What a trash item survives, and what goes with it.
+//! Tests of when a trash item is kept or removed, and of what is purged along with it.
 
 use chainfire_client::Op;
 use hearth_types::Name;
@@ -116,7 +116,7 @@ async fn an_item_goes_only_when_its_own_node_has_purged_or_restored_it() {
     assert_eq!(records.trash_states().await, [State::Purging, State::Kept]);
 }
 
-/// What has become of a VM since it was put into the trash.
+/// What happened to a VM after its disk was moved to the trash.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Fate {
     Ended,
@@ -124,7 +124,7 @@ enum Fate {
     AdoptedByAnotherProject,
     Orphaned,
     FailedOver,
-    /// A node that may have it has not reported since a restore of the cluster.
+    /// The cluster was restored, and a node that may have the VM has not reported since.
     Unknown,
 }
 
@@ -193,7 +193,7 @@ async fn an_unrecorded_entry_of_a_known_volume_is_kept_for_its_project() {
     assert_eq!(
         records.report_trash(&lost(), &report).await.len(),
         1,
-        "it has no owner"
+        "an entry without an owner is purged"
     );
     for (owner, items) in [(&known, 1), (&deleting, 0), (&restoring, 0)] {
         records.reset().await;
