@@ -1,4 +1,4 @@
-//! Changing and rebooting a VM.
+//! HTTP handlers that update and reboot a VM.
 
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -37,6 +37,8 @@ pub(super) async fn update(
         let also_plain = request.user_data.is_some();
         request.user_data = Some(decode_user_data(&app, Some(&encoded), also_plain)?);
     }
+    // Only an update without large fields may use Chainfire's reserve, which keeps essential writes working
+    // when the store is full.
     let is_small = request.user_data.is_none() && request.ssh_keys.is_none() && request.description.is_none();
     let change = Change::Update(Box::new(request));
     let vm = chainfire_client::with_reserve(

@@ -1,4 +1,5 @@
-//! `/v1/projects/{project}/vms`.
+//! HTTP handlers for `/v1/projects/{project}/vms`: VM lifecycle, power actions, migration, rescue mode and
+//! usage.
 
 use axum::extract::State;
 use axum::http::StatusCode;

@@ -1,4 +1,4 @@
-//! `/v1/projects/{project}/volumes`.
+//! HTTP handlers for `/v1/projects/{project}/volumes`.
 
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -34,6 +34,8 @@ pub(super) async fn create(
     key: IdempotencyKey,
     Json(mut fields): Json<Map<String, Value>>,
 ) -> Result<(StatusCode, Json<VolumeDetails>), ApiError> {
+    // `VolumeCreate` has neither `pool` nor `deletion_protection`, so they are taken out before the rest of
+    // the body is parsed.
     let pool = parse("`pool`", &fields.remove("pool").unwrap_or_default())?;
     let protected: Option<bool> = parse(
         "`deletion_protection`",

@@ -1,4 +1,4 @@
-//! Pause, resume and reset through the interface.
+//! Tests of pause, resume and reset, of unsupported agent releases, and of access to VM tokens.
 
 use hearth_types::{ErrorKind, Name};
 use plasmavmc_client::types::{Vm, VmCreate, VmState, VmStop};
@@ -17,6 +17,7 @@ async fn running(client: &PlasmaClient, project: &Name) -> Vm {
     settled(client, project, "web").await
 }
 
+/// Asserts that the request failed with `FailedPrecondition`, and returns the error message.
 fn refused(outcome: Result<Vm, ClientError>) -> String {
     let error = outcome.unwrap_err();
     assert_eq!(error.kind(), Some(ErrorKind::FailedPrecondition), "{error}");
@@ -30,6 +31,7 @@ async fn a_guest_is_paused_resumed_and_reset() {
     let agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
     let web = name("web");
     running(&client, &project).await;
+    // A repeated pause does not create a new generation.
     for generation in [2, 2] {
         let asked = client.pause_vm(&project, &web).await.unwrap();
         assert_eq!((asked.desired_paused, asked.generation), (true, generation));
@@ -45,7 +47,7 @@ async fn a_guest_is_paused_resumed_and_reset() {
     assert_eq!((runs.paused, runs.generation), (false, 4));
     assert_eq!(client.resume_vm(&project, &web).await.unwrap().generation, 4);
     assert!(!agent.guests()[0].paused);
-    // To start a paused guest is to let it go on; a stop ends the pause.
+    // Starting a paused guest resumes it. Stopping it clears the pause.
     client.pause_vm(&project, &web).await.unwrap();
     assert!(settled(&client, &project, "web").await.paused);
     client.start_vm(&project, &web).await.unwrap();
@@ -76,7 +78,7 @@ async fn an_agent_of_an_unsupported_release_gets_no_work() {
     let web = running(&client, &project).await.name;
     agent.hang_up().await;
 
-    // A server of the old release has registered the agent.
+    // Rewrite the node's record as a server of the old release would have registered the agent.
     let key = "/plasmavmc/v1/nodes/node01/info";
     let stored = cluster.store.get(key).await.unwrap().unwrap();
     let mut info: serde_json::Value = serde_json::from_slice(&stored.value).unwrap();
@@ -101,12 +103,12 @@ async fn an_agent_of_an_unsupported_release_gets_no_work() {
     let error = client.create_vm(&project, &db, None).await.unwrap_err();
     assert!(error.to_string().contains("no node can take the VM"), "{error}");
 
-    // A node that is down cannot carry out a change wrongly.
+    // A change is accepted while the node is down, because the unsupported agent cannot apply it incorrectly.
     old.die().await;
     client.stop_vm(&project, &web, &VmStop::default()).await.unwrap();
 
     let _upgraded = SimAgent::start(&cluster, "node01", hub, SMALL).await;
-    until("the node takes VMs again", async || {
+    until("the node accepts VMs again", async || {
         client.create_vm(&project, &db, None).await.ok()
     })
     .await;
@@ -123,7 +125,7 @@ async fn a_node_asks_for_the_tokens_of_its_own_guests_only() {
     let (server, client, project) = cluster.ready().await;
     let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
     let vm = running(&client, &project).await;
-    // Its own node gets as far as Aegis, which is not here.
+    // The VM's own node passes the check and gets `Unavailable`, because this test runs no Aegis server.
     for (who, code) in [
         ("node/node02", Code::NotFound),
         ("service/flashdns", Code::PermissionDenied),

@@ -1,4 +1,4 @@
-//! A simulated agent: it speaks the real protocol over mutual TLS and keeps its guests in memory.
+//! A simulated node agent. It speaks the real protocol over mutual TLS and keeps its guests in memory.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,90 +21,89 @@ use tonic::transport::Channel;
 
 use crate::harness::Cluster;
 
-/// A guest in memory.
+/// A simulated guest.
 #[derive(Clone, Debug)]
 pub(crate) struct Guest {
     pub(crate) assignment: Assignment,
     pub(crate) state: VmState,
-    /// How often it was started.
+    /// Number of times that the guest was started.
     pub(crate) starts: u32,
     pub(crate) resets: u64,
     pub(crate) paused: bool,
-    /// Volumes that it was asked for and keeps.
+    /// Volumes that were detached but that the guest has not released.
     pub(crate) kept: Vec<Volume>,
-    /// Its way between two nodes.
     pub(crate) way: Way,
-    /// What it runs with. Only vCPUs, the disk and `movable` change without a restart.
+    /// The configuration that the guest is running with. Only vCPUs, the disk size and `movable` change
+    /// without a restart.
     running: RunningConfig,
-    /// The generation in which it was started.
+    /// The generation at which the guest last booted.
     booted: u64,
-    /// What its node did about that.
+    /// The node's migration behaviour when the latest assignment was applied.
     mood: Mood,
 }
 
-/// Where a guest is on its way between two nodes.
+/// The state of a guest's migration, as seen by this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Way {
-    /// It is here.
+    /// The guest is on this node and has not been handed over.
     Here,
-    /// It comes in this epoch, and stands still.
+    /// The guest is being received in the migration with this epoch, and is paused.
     Coming(u64),
-    /// It was handed over in this epoch, and stands still.
+    /// The guest was handed over in the migration with this epoch, and is paused.
     Handed(u64),
 }
 
-/// What the agent keeps over restarts of its connection.
+/// Agent state that survives reconnects. Tests inspect it, and change it to inject faults.
 #[derive(Debug, Default)]
 pub(crate) struct Memory {
     pub(crate) guests: BTreeMap<String, Guest>,
-    /// Every message from the hub, by kind.
+    /// The kind of every message received from the hub, in order.
     pub(crate) heard: Vec<&'static str>,
-    /// Why a hub last refused a session.
+    /// The error message with which a hub last refused a session.
     pub(crate) refusal: Option<String>,
-    /// The files of volumes that this node has made, with their sizes.
+    /// Sizes of the volume files that this node has created, by volume id.
     pub(crate) files: BTreeMap<String, u64>,
-    /// Guests keep volumes that they are asked for.
+    /// If set, guests do not release volumes that are being detached.
     pub(crate) clinging: bool,
     /// Guests stay in this state after a shutdown request, until it is forced.
     pub(crate) hung_shutdown: Option<VmState>,
-    /// What this node does about guests that are to come or to go.
     pub(crate) mood: Mood,
-    /// Work on volumes waits for [`SimAgent::work_now`].
+    /// If set, volume tasks are queued until [`SimAgent::work_now`] is called.
     pub(crate) lazy: bool,
     waiting: Vec<VolumeTask>,
-    /// Volumes that were made as copies, and of which.
+    /// The source id of each volume that was created as a copy, by volume id.
     pub(crate) copied: BTreeMap<String, String>,
-    /// What exports read and imports write.
+    /// Disk contents, which exports read and imports write.
     pub(crate) disks: crate::agent_disks::Disks,
     /// Files in the guests, by path.
     pub(crate) guest_files: BTreeMap<String, Vec<u8>>,
-    /// The security groups that the node knows.
+    /// The security groups that the node has received, by id.
     pub(crate) firewall: BTreeMap<String, SecurityGroup>,
-    /// What the node reports of its own network; older agents report nothing.
+    /// The host network status that the node reports. `None` simulates an older agent, which reports none.
     pub(crate) network: Option<HostNetworkStatus>,
-    /// The bridged networks and the overlay that the node was sent last.
+    /// The bridged networks and overlay configuration that the node last received.
     pub(crate) host_networks: Option<HostNetworks>,
-    /// Another node, which tries to respond first to what the hub asks of this one.
+    /// Another node that tries to respond to the hub's requests before this node does.
     pub(crate) impostor: Option<crate::node_access::Impostor>,
     /// The current session's status and stream.
     session: Option<(NodeStatus, mpsc::Sender<AgentMessage>)>,
-    /// How what was done late is told.
+    /// The stream on which the results of deferred volume tasks are sent.
     late: Option<mpsc::Sender<AgentMessage>>,
 }
 
-/// What a node does about guests that are to come or to go.
+/// How a node responds to incoming and outgoing migrations.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Mood {
-    /// What it is told.
+    /// The node carries out the migration.
     #[default]
     Willing,
-    /// Nothing.
+    /// The node makes no progress and reports no error.
     Silent,
-    /// It tries and fails.
+    /// The node reports that the migration failed.
     Clumsy,
 }
 
-/// A running agent.
+/// Handle of a running simulated agent. Dropping it stops the agent.
 pub(crate) struct SimAgent {
     pub(crate) node: String,
     pub(crate) memory: Arc<Mutex<Memory>>,
@@ -120,10 +119,10 @@ impl Drop for SimAgent {
     }
 }
 
-/// The features of every supported agent that the server reads.
+/// The features that every supported agent advertises and that the server checks.
 const BASE_FEATURES: [&str; 2] = ["trash", "snapshots"];
 
-/// What a node has.
+/// The capacity and features of a simulated node.
 #[derive(Clone, Copy)]
 pub(crate) struct Size {
     pub(crate) vcpus: u32,
@@ -142,29 +141,29 @@ pub(crate) const SMALL: Size = Size {
     is_supported: true,
 };
 
-/// One that keeps to security groups.
+/// A node that enforces security groups.
 pub(crate) const GUARDS: Size = Size {
     features: &["security_groups"],
     ..SMALL
 };
 
-/// One that keeps networks apart, too.
+/// A node that supports security groups and private networks.
 pub(crate) const NETWORKED: Size = Size {
     vcpus: 16,
     features: &["security_groups", "networks"],
     ..SMALL
 };
 
-/// One that keeps volumes.
+/// A node that supports volumes.
 pub(crate) const KEEPS: Size = Size {
     features: &["volumes"],
     ..SMALL
 };
 
-/// One whose guests come and go while they run.
+/// A node for live migration tests.
 pub(crate) const MOVES: Size = KEEPS;
 
-/// What every guest uses in its life, but for a second of processor time until it is gone.
+/// The usage that every guest reports. Its final report, after deletion, adds one second of CPU time.
 const METER: Meter = Meter {
     run: 1_700_000_000_000,
     cpu_ms: 5000,
@@ -172,6 +171,7 @@ const METER: Meter = Meter {
     sent_bytes: 30,
 };
 
+/// One connection from the agent to a hub.
 struct Talk {
     hub: Channel,
     memory: Arc<Mutex<Memory>>,
@@ -182,12 +182,13 @@ struct Talk {
 }
 
 impl SimAgent {
-    /// Writes the node's session key and dials the hubs in turn, again and again.
+    /// Writes the node's session key and starts an agent that connects to `hubs` round-robin, reconnecting
+    /// whenever a session ends.
     pub(crate) async fn start(cluster: &Cluster, node: &str, hubs: Vec<String>, size: Size) -> Self {
         Self::start_with(cluster, node, hubs, size, Arc::default()).await
     }
 
-    /// The same, with the guests that an earlier one has left.
+    /// Like [`Self::start`], but with existing state, such as the guests of a previous agent.
     pub(crate) async fn start_with(
         cluster: &Cluster,
         node: &str,
@@ -195,7 +196,7 @@ impl SimAgent {
         size: Size,
         memory: Arc<Mutex<Memory>>,
     ) -> Self {
-        // It is never renewed, so it must outlast the longest test.
+        // The lease is never renewed, so it must outlast the longest test.
         let lease = cluster.store.lease_grant(3600).await.unwrap();
         let session = format!("/plasmavmc/v1/sessions/{node}");
         cluster
@@ -253,19 +254,19 @@ impl SimAgent {
         });
     }
 
-    /// The agent and its session are gone, its guests run on.
+    /// Stops the agent and revokes its session lease. Its guests keep running.
     pub(crate) async fn die(&self) {
         self.tasks.stop("the test kills the agent");
         self.store.lease_revoke(self.lease).await.unwrap();
     }
 
-    /// The agent is gone, its node's session is not yet.
+    /// Stops the agent but leaves the node's session key in the store.
     pub(crate) async fn hang_up(&self) {
         self.tasks.stop("the test hangs up");
         assert!(self.tasks.finished(crate::harness::PATIENCE).await);
     }
 
-    /// Reports an error for the first volume task that waits; `None` if none does.
+    /// Reports an error for the first deferred volume task. Returns `None` if there is no such task.
     pub(crate) async fn fail_work(&self, error: &str) -> Option<()> {
         let (task, to_hub) = {
             let memory = self.memory.lock().unwrap();
@@ -280,7 +281,7 @@ impl SimAgent {
         to_hub.send(AgentMessage { kind }).await.ok()
     }
 
-    /// Does the work that waits.
+    /// Runs the deferred volume tasks, reports their results, and stops deferring.
     pub(crate) async fn work_now(&self) {
         let (results, to_hub) = {
             let mut memory = self.memory.lock().unwrap();
@@ -300,7 +301,7 @@ impl SimAgent {
         }
     }
 
-    /// Changes what the node reports of its own network, and reports it.
+    /// Applies `change` to the node's host network status and sends the new status to the hub.
     pub(crate) async fn report_network(&self, change: impl FnOnce(&mut HostNetworkStatus)) {
         crate::harness::until("the node has a session", async || {
             self.memory.lock().unwrap().session.is_some().then_some(())
@@ -323,6 +324,7 @@ impl SimAgent {
 }
 
 impl Talk {
+    /// Registers with the hub, sends the inventory, and handles the hub's messages until the stream ends.
     async fn session(
         &self,
         node: &str,
@@ -385,9 +387,10 @@ impl Talk {
         let _ = self.to_hub.send(AgentMessage { kind: Some(kind) }).await;
     }
 
+    /// Builds the status report for `guest` in `state`.
     fn observed(&self, guest: &Guest, state: VmState) -> Observed {
         Observed {
-            // As an older agent, so that the server must classify the text.
+            // Like an older agent, report no cause, so that the server must classify the reason text.
             cause: 0,
             vm_id: guest.assignment.vm_id.clone(),
             epoch: guest.assignment.epoch,
@@ -518,7 +521,7 @@ impl Talk {
         }
     }
 
-    /// Makes an assignment true and reports each step.
+    /// Applies an assignment to its guest and reports each state that the guest passes through.
     async fn apply(&self, assignment: Assignment) {
         let vm = assignment.vm_id.clone();
         let before = {
@@ -599,7 +602,7 @@ impl Talk {
                 };
                 guest.starts += u32::from(*state == VmState::Starting);
                 guest.state = match guest.way {
-                    // It is only just not told as one that runs.
+                    // An incoming guest counts as running here, although it is reported as `Preparing`.
                     Way::Coming(_) if !assignment.delete => VmState::Running,
                     _ => *state,
                 };
@@ -613,7 +616,8 @@ impl Talk {
         }
     }
 
-    /// A console that greets and then echoes in capitals; `bye` ends it.
+    /// Serves a console that prints a login prompt and echoes its input in upper case. The input `bye` closes
+    /// it.
     fn console(&self, open: OpenConsole) {
         let hub = self.hub.clone();
         self.tasks
@@ -642,12 +646,13 @@ impl Talk {
     }
 }
 
-/// Where a guest is when an assignment has been taken over.
+/// Returns the guest's migration state after `assignment` has been applied.
 fn way(guest: &Guest, told: &Assignment, mood: Mood) -> Way {
     let reachable = told.migrate_out.as_ref().filter(|out| !out.address.is_empty());
     match (guest.way, reachable) {
         (_, _) if told.delete => Way::Here,
-        // Only the word that it was given up wakes it.
+        // A guest that was handed over stays paused until its migration is aborted (`spent_epoch`) or the
+        // assignment reaches that epoch.
         (Way::Handed(epoch), _) if told.epoch < epoch && told.spent_epoch < epoch => Way::Handed(epoch),
         _ if told.migrate_in.is_some() => Way::Coming(told.epoch),
         (_, Some(out)) if mood == Mood::Willing && (out.offline || guest.state == VmState::Running) => {
@@ -657,6 +662,7 @@ fn way(guest: &Guest, told: &Assignment, mood: Mood) -> Way {
     }
 }
 
+/// Builds the migration progress report for `guest`, if there is anything to report.
 fn passage(guest: &Guest) -> Option<Passage> {
     let told = &guest.assignment;
     let trouble = if guest.mood == Mood::Clumsy {
@@ -695,7 +701,7 @@ fn passage(guest: &Guest) -> Option<Passage> {
     }
 }
 
-/// What a guest has open.
+/// Reports the volumes that a running guest has open, including those that it refused to release.
 fn volumes(guest: &Guest, state: VmState) -> Vec<VolumeSeen> {
     if state != VmState::Running {
         return Vec::new();
@@ -720,7 +726,7 @@ fn volumes(guest: &Guest, state: VmState) -> Vec<VolumeSeen> {
     wanted.map(seen).chain(kept).collect()
 }
 
-/// Makes a volume's file, or removes it.
+/// Creates, grows or deletes a volume's simulated file.
 fn work_on(memory: &mut Memory, task: &VolumeTask) -> VolumeWorkResult {
     let volume = task.volume.clone().unwrap();
     if !volume.source_id.is_empty() {
@@ -745,7 +751,7 @@ fn work_on(memory: &mut Memory, task: &VolumeTask) -> VolumeWorkResult {
     }
 }
 
-/// Fetches an image as an agent does.
+/// Downloads an image from the hub, starting at `offset`, as an agent does.
 pub(crate) async fn fetch_image(
     identity: &Identity,
     hub: &str,

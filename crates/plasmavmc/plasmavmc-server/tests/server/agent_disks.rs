@@ -1,4 +1,4 @@
-//! The simulated agent's side of disk transfers, on disks in memory.
+//! The simulated agent's side of disk transfers. Disk contents are held in memory.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -30,6 +30,8 @@ fn key(request: &TransferRequest, kind: &Kind) -> String {
     }
 }
 
+/// Returns the items that an export covers: one volume, the listed items, or by default all of the VM's disks
+/// and state files.
 fn exported_kinds(memory: &Memory, request: &TransferRequest) -> Vec<Kind> {
     if let Some(volume) = &request.volume {
         return vec![Kind::VolumeId(volume.volume_id.clone())];
@@ -88,7 +90,7 @@ fn export(memory: &Memory, request: &TransferRequest) -> Vec<Frame> {
     frames
 }
 
-/// Serves one transfer; `None` if the server hung up.
+/// Serves one export or import. Returns `None` if the server closed the stream early.
 pub(crate) async fn serve(hub: Channel, memory: Arc<Mutex<Memory>>, id: String) -> Option<()> {
     let (out, queue) = mpsc::channel(2);
     let send = |frame| out.send(TransferFrame { kind: Some(frame) });

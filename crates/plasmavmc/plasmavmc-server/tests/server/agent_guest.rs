@@ -28,7 +28,7 @@ pub(crate) fn respond(memory: &mut Memory, call: GuestCall) -> GuestReply {
             reply.info = Some(info);
         }
         Request::Pools(_) => {}
-        // Process ids count up, so that a repeated start shows.
+        // Process ids increase, so that a test can detect a command that was started twice.
         Request::ExecStart(start) => {
             let pid = memory.guest_files.len() as u32;
             memory.guest_files.insert(format!("/stdin/{pid}"), start.stdin);

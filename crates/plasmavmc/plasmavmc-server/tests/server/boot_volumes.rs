@@ -1,4 +1,4 @@
-//! VMs that boot from volumes: of their own, and from those that are there.
+//! Tests of VMs that boot from a volume: either one created with the VM, or an existing one.
 
 use hearth_types::ErrorKind;
 use plasmavmc_client::types::{VmCreate, VolumeCreate, VolumeState};
@@ -14,7 +14,7 @@ async fn a_shared_disk_of_its_own_goes_with_the_vm_and_a_volume_stays() {
     let (server, client, project) = cluster.ready().await;
     let hub = vec![server.endpoint()];
     let _old = SimAgent::start(&cluster, "old", hub.clone(), SMALL).await;
-    until("the old node is there", async || {
+    until("the old node registers", async || {
         (client.list_nodes().await.unwrap().items.len() == 1).then_some(())
     })
     .await;
@@ -26,7 +26,7 @@ async fn a_shared_disk_of_its_own_goes_with_the_vm_and_a_volume_stays() {
     let refused = client.create_vm(&project, &own, None).await.unwrap_err();
     assert!(refused.to_string().contains("it lacks the feature"), "{refused}");
     let agent = SimAgent::start(&cluster, "node1", hub, KEEPS).await;
-    until("the node is there", async || {
+    until("the second node registers", async || {
         (client.list_nodes().await.unwrap().items.len() == 2).then_some(())
     })
     .await;
@@ -61,7 +61,7 @@ async fn a_shared_disk_of_its_own_goes_with_the_vm_and_a_volume_stays() {
     );
     client.delete_vm(&project, &name("web")).await.unwrap();
     gone(&client, &project, "web").await;
-    until("its disk goes with it", async || {
+    until("the boot volume is deleted with the VM", async || {
         let seen = client.get_volume(&project, &name("web")).await;
         seen.is_err_and(|error| error.is_not_found()).then_some(())
     })
@@ -107,7 +107,7 @@ async fn a_shared_disk_of_its_own_goes_with_the_vm_and_a_volume_stays() {
         is(&client, &project, "root", VolumeState::Available).await;
     }
     client.delete_volume(&project, &name("root")).await.unwrap();
-    until("nothing is left", async || {
+    until("all keys are deleted", async || {
         cluster.keys_of_vms().await.is_empty().then_some(())
     })
     .await;

@@ -1,4 +1,5 @@
-//! Bridged networks and the overlay: who may use a LAN, on which nodes, and with which addresses.
+//! Tests of bridged networks and the overlay: which projects may use a LAN, on which nodes, and with which
+//! addresses.
 
 use std::sync::{Arc, Mutex};
 
@@ -40,9 +41,9 @@ async fn start_node(cluster: &Cluster, server: &Server, node: &str, address: &st
     .await
 }
 
-/// Waits until the node was sent a message that `fits`.
+/// Waits until the node has received a host network configuration that satisfies `fits`, and returns it.
 async fn sent(agent: &SimAgent, fits: impl Fn(&HostNetworks) -> bool) -> HostNetworks {
-    until("the node is told", async || {
+    until("the node receives the host networks", async || {
         agent.memory.lock().unwrap().host_networks.clone().filter(&fits)
     })
     .await
@@ -56,6 +57,7 @@ fn request(network: &str, fields: Value) -> BridgedNetworkCreate {
     serde_json::from_value(json!({"name": network, "config": fields})).unwrap()
 }
 
+/// Returns the configuration of a VM whose first NIC is on the network `lan`.
 fn vm(vm: &str, mut nic: Value) -> VmConfig {
     let mut config = VmConfig::from(plasmavmc_client::types::VmCreate::new(vm, "tiny"));
     config.vm.memory_bytes = 64 << 20;
@@ -82,7 +84,7 @@ async fn offer(client: &PlasmaClient, agent: &SimAgent, fields: Value) {
         error: String::new(),
     };
     agent.report_network(|status| status.bridges = vec![ready]).await;
-    until("it is ready", async || {
+    until("the network is ready", async || {
         let nodes = client.get_bridged_network(&name("lan")).await.unwrap().nodes;
         nodes.iter().any(|node| node.state == "ready").then_some(())
     })
@@ -168,7 +170,7 @@ async fn a_vm_gets_the_address_that_its_node_has_seen_leased() {
         let found = cluster.store.get(names::key(&project, &name(vm))).await.unwrap();
         found.map(|kv| names::parse(&kv.key, &kv.value).unwrap())
     };
-    // Only the VM's own node is believed, and no address is given twice.
+    // Only leases reported by the VM's own node are accepted, and no address is assigned to two VMs.
     without
         .report_network(|status| status.leases = vec![lease(2, "192.0.2.66")])
         .await;
@@ -319,7 +321,7 @@ async fn the_overlay_follows_the_nodes_and_encrypts_only_if_all_can() {
     })
     .await;
 
-    // From now on an older agent gets no session, and so no VMs.
+    // Once encryption is enabled, an older agent is refused a session and therefore gets no VMs.
     let older = SimAgent::start(&cluster, "node03", vec![server.endpoint()], NETWORKED).await;
     let _newer = start_node(&cluster, &server, "node04", "192.0.2.4/24").await;
     overlay(3, false).await;
@@ -443,7 +445,8 @@ async fn static_addresses_trunks_and_unfiltered_nics_need_a_grant() {
     };
     is_refused(update("192.0.2.11").await, "which VM default/router has");
     update("192.0.2.10").await.unwrap();
-    // The node now filters the NIC, whatever its record or a snapshot says.
+    // The project is no longer trusted, so the node filters the NIC regardless of what the VM's record or a
+    // snapshot contains.
     sent(&agent, |sent| sent.bridges[0].trusted_macs.is_empty()).await;
     let clone = serde_json::from_value(json!({"name": "copy"})).unwrap();
     is_refused(client.clone_vm(&project, &router, &clone).await, untrusted);

@@ -1,4 +1,5 @@
-//! Volume uploads and downloads and images of VMs, with a simulated agent whose disks are in memory.
+//! Tests of uploading and downloading volumes and of creating images from VMs. The simulated agent holds its
+//! disks in memory.
 
 use std::process::Command;
 
@@ -20,13 +21,14 @@ const TRANSFERS: Size = Size {
 
 async fn node(cluster: &Cluster, server: &Server, client: &PlasmaClient) -> SimAgent {
     let agent = SimAgent::start(cluster, "node01", vec![server.endpoint()], TRANSFERS).await;
-    until("the node is there", async || {
+    until("the node registers", async || {
         (!client.list_nodes().await.unwrap().items.is_empty()).then_some(())
     })
     .await;
     agent
 }
 
+/// Returns 9 MiB of zeros with a few non-zero bytes, some of which cross a MiB boundary.
 fn disk() -> Vec<u8> {
     let mut disk = vec![0; 9 * MIB];
     for at in [1, MIB - 1, 5 * MIB + 77, 6 * MIB] {

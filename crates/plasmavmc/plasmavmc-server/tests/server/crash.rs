@@ -1,5 +1,6 @@
-//! Servers are cut off at every named point of a creation and a deletion; the same requests are repeated at another
-//! server: one VM, started once, and nothing of it is left in the end.
+//! Crash tests of VM creation and deletion. A server is killed at each fail point, and the request is retried
+//! on another server. The VM must be created once and started once, and its deletion must leave no keys
+//! behind.
 
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use crate::agent::{SMALL, SimAgent};
 use crate::harness::{Cluster, name, until};
 use crate::lifecycle::{gone, settled};
 
-/// Points that a creation passes, and points that a deletion passes.
+/// Fail points on the path of a creation.
 const CREATION: [&str; 5] = [
     "create.decided",
     "create.written",
@@ -20,6 +21,7 @@ const CREATION: [&str; 5] = [
     "observe.heard",
     "observe.written",
 ];
+/// Fail points on the path of a deletion.
 const DELETION: [&str; 7] = [
     "change.decided",
     "change.written",
@@ -30,10 +32,10 @@ const DELETION: [&str; 7] = [
     "release.written",
 ];
 
-/// Long enough for a point that is passed at all on a loaded machine.
+/// How long to wait for a server to reach a fail point. Generous enough for a loaded host.
 const REACHED: Duration = Duration::from_secs(20);
 
-/// Asks until there is an answer.
+/// Retries a request while it fails with a transport error or `Unavailable`. Panics on any other error.
 pub(crate) async fn insist<T>(what: &str, mut ask: impl AsyncFnMut() -> Result<T, ClientError>) -> T {
     until(what, async || match ask().await {
         Ok(answer) => Some(answer),
@@ -44,7 +46,8 @@ pub(crate) async fn insist<T>(what: &str, mut ask: impl AsyncFnMut() -> Result<T
     .await
 }
 
-/// Asks once, without waiting for an answer for longer than it takes to reach the point.
+/// Sends a request once and returns when the server reaches the fail point, whether or not a response has
+/// arrived.
 pub(crate) async fn ask_and_cut<T>(
     point: &str,
     reached: tokio::sync::oneshot::Receiver<()>,
@@ -64,7 +67,8 @@ async fn servers_die_at_every_point_and_every_vm_exists_once_and_goes_without_a_
     cluster.world.project("default").unwrap();
     let token = cluster.user("root", Role::Admin, Node::Root);
     let project = name("default");
-    // The server that stays. It sweeps, so that the one that dies does not hold the election.
+    // This server is never killed. It starts first and wins the election for the sweep, so a killed server is
+    // never the leader.
     let steady = cluster.server("vmc-steady").await;
     let steadily = cluster.client(&steady, &token);
     cluster.import(&steadily, "tiny").await;
@@ -81,15 +85,18 @@ async fn servers_die_at_every_point_and_every_vm_exists_once_and_goes_without_a_
             SMALL,
         )
         .await;
-        until("the node registers with the server that will die", async || {
-            agent
-                .memory
-                .lock()
-                .unwrap()
-                .heard
-                .contains(&"full sync")
-                .then_some(())
-        })
+        until(
+            "the node registers with the server that will be killed",
+            async || {
+                agent
+                    .memory
+                    .lock()
+                    .unwrap()
+                    .heard
+                    .contains(&"full sync")
+                    .then_some(())
+            },
+        )
         .await;
         let client = cluster.client(&victim, &token);
         let vm = format!("vm-{number}");
@@ -116,7 +123,7 @@ async fn servers_die_at_every_point_and_every_vm_exists_once_and_goes_without_a_
             victim.kill();
         }
         one_vm_and_then_none(&steadily, &agent, &created, request, number).await;
-        until("nothing of it is left", async || {
+        until("all keys of the VM are deleted", async || {
             cluster.keys_of_vms().await.is_empty().then_some(())
         })
         .await;
@@ -125,6 +132,8 @@ async fn servers_die_at_every_point_and_every_vm_exists_once_and_goes_without_a_
     }
 }
 
+/// Checks that a retried creation produced one VM that started once. Then deletes the VM, or retries its
+/// interrupted deletion, and checks that both operations finish.
 async fn one_vm_and_then_none(
     client: &PlasmaClient,
     agent: &SimAgent,
@@ -146,7 +155,7 @@ async fn one_vm_and_then_none(
     let deleted = insist("the deletion", async || keyed.delete_vm(&project, &vm).await).await;
     gone(client, &project, vm.as_str()).await;
     let again = keyed.delete_vm(&project, &vm).await.unwrap();
-    assert_eq!(again, deleted, "the same request is answered alike");
+    assert_eq!(again, deleted, "a repeated request gets the same response");
     for answer in [created, &deleted] {
         let id = answer.operation.as_ref().unwrap();
         until("the operation is done", async || {

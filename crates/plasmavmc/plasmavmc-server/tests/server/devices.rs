@@ -1,4 +1,5 @@
-//! Passthrough devices go only to the projects that they are offered to, and to one VM at a time.
+//! Tests that a passthrough device is assigned only to projects that it is offered to, and to one VM at a
+//! time.
 
 use iam_client::{Node, Role};
 use plasmavmc_client::ClientError;
@@ -29,6 +30,8 @@ const GPU: [&str; 2] = ["0000:01:00.0", "0000:01:00.1"];
 const XHCI: &str = "0000:03:00.0";
 const DISK: &str = "0000:02:00.0";
 
+/// Returns the devices that a simulated host reports: a GPU with two functions, a disk controller that the
+/// host uses, a USB controller, and a USB device on that controller.
 pub(crate) fn of_host() -> Vec<HostDevice> {
     let device = |(address, iommu_group): (&str, _)| HostDevice {
         address: address.to_owned(),
@@ -122,7 +125,7 @@ async fn a_device_has_one_vm_of_an_allowed_project() {
         (2, 0, 0)
     );
 
-    // Three requests on two servers, for two devices.
+    // Three requests on two servers race for two devices.
     let second = cluster.server("vmc-2").await;
     let rival = cluster.client(&second, &cluster.user("rita", Role::Admin, Node::Root));
     let [a, b, c] = ["a", "b", "c"].map(vm);
@@ -167,7 +170,7 @@ async fn a_device_has_one_vm_of_an_allowed_project() {
         .unwrap();
     refused(set(last, json!(["gpu", "stick"])).await, "passthrough devices");
 
-    // The running guest has it until it stops.
+    // A running guest keeps a removed device until it stops.
     let removed = set(last, json!(null)).await.unwrap();
     ended(&client, &project, &removed).await;
     refused(

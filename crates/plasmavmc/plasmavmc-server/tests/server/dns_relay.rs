@@ -1,4 +1,4 @@
-//! Guests' DNS queries from nodes that run no FlashDNS server.
+//! Tests of the relay for guests' DNS queries from nodes that run no FlashDNS server.
 
 use hearth_service::client::{ChannelOptions, channel};
 use plasmavmc_client::agent::DnsQuery;

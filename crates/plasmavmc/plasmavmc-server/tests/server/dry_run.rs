@@ -1,10 +1,11 @@
-//! A dry run has the outcomes of the real requests, and no effect.
+//! Tests that a dry run returns the same results as the real requests and changes nothing.
 
 use iam_client::{Node, Role};
 use serde_json::{Value, json};
 
 use crate::rest::{Rest, parse};
 
+/// One request on each line: expected status, method, path and optional body.
 const STEPS: &str = r#"200 POST networks {"name": "back", "subnet": "10.60.0.0/24"}
     400 POST networks {"name": "tiny", "subnet": "10.61.0.0/31"}
     200 POST security-groups {"name": "web"}
@@ -26,6 +27,7 @@ const STEPS: &str = r#"200 POST networks {"name": "back", "subnet": "10.60.0.0/2
     200 PUT quota {"vms": 1}
     429 POST vms {"name": "b", "image": "tiny"}"#;
 
+/// Sends `lines` as one dry run, checks the status of each, and returns the body of the first response.
 async fn try_all(rest: &Rest, lines: &[&str]) -> Value {
     let (expected, requests): (Vec<_>, Vec<_>) = lines.iter().map(|line| parse(line)).unzip();
     let result = rest
@@ -52,7 +54,7 @@ async fn each_step_has_its_real_outcome_after_tried_and_after_real_ones() {
     try_all(&rest, &steps).await;
     assert_eq!(rest.cluster.keys_of_vms().await, before);
     assert_eq!(rest.run("200 GET operations").await["items"], json!([]));
-    // Each real step is first tried together with the steps that follow it.
+    // Before each step is run for real, it is dry-run together with the steps that follow it.
     let batch_size = test_env::size(4, steps.len());
     for (index, step) in steps.iter().enumerate() {
         let end = steps.len().min(index + batch_size);

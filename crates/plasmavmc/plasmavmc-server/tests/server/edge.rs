@@ -1,4 +1,4 @@
-//! IP pools, floating IPs, port forwards and load balancers through the API.
+//! API tests of IP pools, floating IPs, port forwards and load balancers.
 
 use std::collections::BTreeSet;
 
@@ -70,7 +70,8 @@ async fn pools_and_private_networks_do_not_overlap() {
         client.update_ip_pool(&name("four"), &wider).await,
         "of project `other`",
     );
-    // The pools are not offered to that project, whose gateway would still take an address on the nodes.
+    // The overlap is refused although the pools are not offered to this project, because the network's
+    // gateway would still take an address on the nodes.
     for request in [
         json!({"name": "b", "subnet": "10.2.0.0/24"}),
         json!({"name": "b", "subnet": "10.3.0.0/24", "ipv6_subnet": "fd02::/64"}),
@@ -309,10 +310,10 @@ async fn a_load_balancer_is_validated_and_leaves_a_dead_node() {
         let record: Value = serde_json::from_slice(&listing.kvs[0].value).unwrap();
         (record["load_balancers"]["front"]["node"] == node).then_some(())
     };
-    until("it is placed", async || is_on("node01").await).await;
+    until("the load balancer is placed", async || is_on("node01").await).await;
     let _second = SimAgent::start(&cluster, "node02", vec![server.endpoint()], EDGE).await;
     first.die().await;
-    until("it fails over", async || is_on("node02").await).await;
+    until("the load balancer fails over", async || is_on("node02").await).await;
 
     let front = name("front");
     let update = body(json!({"selector": {"app": "db"}}));
@@ -399,7 +400,8 @@ async fn projects_share_the_granted_ports_of_a_nodes_address() {
     client.delete_vm(&other, &name("web")).await.unwrap();
     forward(&project, 80).await.unwrap();
 
-    // An older release must not find the address where it would announce it.
+    // Node addresses must not be stored in `pools` or `floating_ips`, where an older release would read and
+    // announce them.
     for kv in cluster.store.list("/plasmavmc/v1/edge/p").await.unwrap().kvs {
         let record: Value = serde_json::from_slice(&kv.value).unwrap();
         assert!(

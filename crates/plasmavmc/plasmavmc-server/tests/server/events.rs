@@ -1,4 +1,4 @@
-//! What happens in a project is told to whoever follows it, and what its VMs have taken is counted.
+//! Tests of a project's event stream and of VM usage accounting.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::agent::{SMALL, SimAgent};
 use crate::harness::{Cluster, PATIENCE, name, until};
 use crate::lifecycle::{gone, settled};
 
-/// Follows the project, and adds what it sees to a story until that has these parts in their order.
+/// Reads events and appends a summary of each to `history`, until it contains `expected` as a subsequence.
 async fn follow(events: &mut Events, story: &mut Vec<String>, parts: &[&str]) {
     let told = async {
         while !tells(story, parts) {
@@ -23,7 +23,7 @@ async fn follow(events: &mut Events, story: &mut Vec<String>, parts: &[&str]) {
                 Ok(Event::Operation(_)) => {}
                 Ok(Event::Gone(vm)) => story.push(format!("{vm} gone")),
                 Ok(other) => panic!("{other:?}"),
-                // The server is just not there.
+                // The server is temporarily unreachable.
                 Err(ClientError::Transport { .. }) => {}
                 Err(error) => panic!("{error}"),
             }
@@ -33,7 +33,7 @@ async fn follow(events: &mut Events, story: &mut Vec<String>, parts: &[&str]) {
     assert!(ended.is_ok(), "no {parts:?} in {story:?}");
 }
 
-/// Parts of a story in their order.
+/// Returns whether `expected` occurs in `history` in order, possibly with gaps.
 fn tells(story: &[String], parts: &[&str]) -> bool {
     let mut rest = story.iter();
     parts.iter().all(|part| rest.any(|told| told == part))
@@ -52,7 +52,7 @@ async fn who_follows_a_project_misses_nothing_when_its_server_dies() {
         .create_vm(&project, &VmCreate::new("first", "tiny"), None)
         .await
         .unwrap();
-    // From the first revision on: the VM that was there before is in it, too.
+    // Subscribe from the first revision, so that the stream includes the existing VM.
     let mut events = client.events(&project, Some("1".to_owned()));
     let mut seen = Vec::new();
     follow(&mut events, &mut seen, &["first running"]).await;
@@ -64,7 +64,7 @@ async fn who_follows_a_project_misses_nothing_when_its_server_dies() {
     let web = settled(&client, &project, "web").await;
     assert_eq!(web.state, VmState::Running);
 
-    // All this happens before the follower is back.
+    // The VM is stopped and deleted before the subscriber reconnects.
     let server = cluster.replace(server, "vmc-2", Cluster::config()).await;
     client
         .stop_vm(&project, &name("web"), &VmStop::default())
@@ -80,7 +80,8 @@ async fn who_follows_a_project_misses_nothing_when_its_server_dies() {
         &["create done", "stop done", "delete done", &end],
     )
     .await;
-    // Things are told as they are now, so the end may be told before the last change is reached.
+    // Events carry the current state, so the deletion may be reported before the stream has reached the last
+    // change.
     let last = cluster.store.list("/plasmavmc/v1/changes/").await.unwrap().kvs[0].mod_revision;
     while events.position().unwrap().parse::<i64>().unwrap() < last {
         tokio::time::timeout(PATIENCE, events.next())
@@ -90,8 +91,8 @@ async fn who_follows_a_project_misses_nothing_when_its_server_dies() {
     }
     let position = events.position().map(str::to_owned);
 
-    // Nothing is left to tell after the last event, also when the store has forgotten that time; a position that never was begins
-    // anew.
+    // Resuming after the last event yields nothing, even if that revision has been compacted. Resuming from a
+    // position that never existed yields a reset.
     for _ in 0..2 {
         cluster.store.put("/elsewhere", "something").await.unwrap();
     }
@@ -107,7 +108,7 @@ async fn who_follows_a_project_misses_nothing_when_its_server_dies() {
     assert_eq!(events.next().await.unwrap(), Event::Reset);
     assert!(events.position().is_some());
 
-    // Who may not list the VMs may not follow them.
+    // A user who may not list the project's VMs may not subscribe to its events.
     let elsewhere = Node::Project(cluster.world.project("eves").unwrap());
     let stranger = cluster.user("eve", Role::Viewer, elsewhere);
     let stranger = cluster.client(&server, &stranger);
@@ -132,17 +133,18 @@ async fn what_a_vm_has_taken_is_known_after_its_end() {
     })
     .await;
     settled(&client, &project, "web").await;
+    // Returns (is deleted, (CPU seconds, bytes received, bytes sent), seconds running, seconds in existence).
     let usage = async || {
         let mut all = client.vm_usage(&project).await.unwrap();
         assert_eq!(all.len(), 1);
         let vm = all.remove(0);
-        // A test over the end of a month has two.
+        // A test that runs across the end of a month has usage in two months.
         let sum =
             |part: fn(&plasmavmc_client::types::MonthUsage) -> u64| vm.months.iter().map(part).sum::<u64>();
         let counted = (sum(|m| m.cpu_s), sum(|m| m.received_bytes), sum(|m| m.sent_bytes));
         (vm.gone_at.is_some(), counted, sum(|m| m.on_s), sum(|m| m.here_s))
     };
-    until("it has run for a second", async || {
+    until("the VM has run for a second", async || {
         (usage().await.2 >= 1).then_some(())
     })
     .await;
@@ -152,9 +154,9 @@ async fn what_a_vm_has_taken_is_known_after_its_end() {
         .unwrap();
     settled(&client, &project, "web").await;
     let (_, counted, on_s, here_s) = usage().await;
-    assert_eq!(counted, (5, 70, 30), "told several times, counted once");
+    assert_eq!(counted, (5, 70, 30), "repeated reports are counted once");
     assert!(here_s >= on_s);
-    until("only its disk is charged", async || {
+    until("the stopped VM is charged only for its disk", async || {
         (usage().await.3 > here_s).then_some(())
     })
     .await;
@@ -163,6 +165,6 @@ async fn what_a_vm_has_taken_is_known_after_its_end() {
     client.delete_vm(&project, &name("web")).await.unwrap();
     gone(&client, &project, "web").await;
     let after = usage().await;
-    // The last word of its node counts, too.
+    // The node's final report, which adds one CPU second, is counted too.
     assert_eq!((after.0, after.1, after.2), (true, (6, 70, 30), on_s));
 }

@@ -1,7 +1,7 @@
-//! Three schedulers fill many nodes through a real Chainfire, to the last slot and not one further.
+//! Load test in which three schedulers, backed by a real Chainfire, fill many nodes exactly to capacity.
 //!
-//! The nodes are simulated: their records and sessions stand in the store, no agent is behind them. By default a
-//! fraction of the size; `./test --full` takes 5000 creates for 4000 slots on 200 nodes.
+//! The nodes are simulated: their records and sessions are in the store, but they have no agents. The default
+//! run is scaled down; `./test --full` sends 5000 creates for 4000 slots on 200 nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -14,13 +14,12 @@ use plasmavmc_client::types::{QuotaLimits, Vm, VmCreate};
 use crate::harness::{Cluster, PATIENCE, name};
 use crate::races::{SERVERS, Three, three};
 
-/// VMs that a node has room for.
+/// Number of VMs that fit on a node.
 const PER_NODE: usize = 20;
-/// Creates under way at once.
 const AT_ONCE: usize = 300;
-/// VMs that the second project may have; it asks for many more.
+/// VM quota of the project `limited`, which requests more VMs than this.
 const QUOTA: u32 = 50;
-/// Answers that say "again" in a row before the test gives up.
+/// Maximum number of consecutive retryable errors for one creation.
 const MAX_AGAIN: u32 = 60;
 
 struct Size {
@@ -41,7 +40,8 @@ fn size() -> Size {
     }
 }
 
-/// Writes a node as an agent's session would have left it. Its room is exactly `PER_NODE` VMs of the default size.
+/// Writes the node record and session key that a registered agent would have. The node fits exactly
+/// `PER_NODE` VMs of the default size.
 async fn simulate(cluster: &Cluster, lease: i64, node: &str) {
     let info = serde_json::json!({
         "version": 1, "network_mode": "routed", "accelerator": "tcg", "accelerator_reason": "simulated",
@@ -54,7 +54,7 @@ async fn simulate(cluster: &Cluster, lease: i64, node: &str) {
     cluster.store.put_with_lease(&session, "{}", lease).await.unwrap();
 }
 
-/// One creation, repeated with its key for as long as the answer is "again".
+/// Creates a VM, retrying with the same idempotency key after `Unavailable` or `DeadlineExceeded`.
 pub(crate) async fn create(
     client: &PlasmaClient,
     project: &Name,
@@ -81,7 +81,8 @@ async fn every_slot_is_filled_once_and_quotas_are_exact() {
     let cluster = Cluster::start_on_chainfire().await;
     let Three { servers, clients } = three(&cluster).await;
     cluster.world.project("limited").unwrap();
-    // Records the cluster's id, as an agent's first session would. Nodes that are older than it are waited for as after a restore.
+    // Record the cluster id, as an agent's first session would. If the nodes were older than the id, the
+    // server would wait for them as it does after a restore.
     clients[0].list_orphans().await.unwrap();
     let lease = cluster.store.lease_grant(3600).await.unwrap();
     let simulated = (0..nodes).map(|number| {
@@ -102,7 +103,7 @@ async fn every_slot_is_filled_once_and_quotas_are_exact() {
     clients[0].set_quota(&limited, &limits).await.unwrap();
 
     let begin = Instant::now();
-    // Every fifth asks in the project with a quota; in all there are always more than there is room for.
+    // Every fifth request goes to the project with a quota. In total, the requests exceed the capacity.
     let work = (0..creates).map(|number| {
         let project = if number % 5 == 0 { &limited } else { &open };
         let client = &clients[number % SERVERS];
@@ -114,7 +115,8 @@ async fn every_slot_is_filled_once_and_quotas_are_exact() {
         .await;
     let took = begin.elapsed();
 
-    let (mut placed, mut refused): (Vec<&Vm>, BTreeMap<&str, usize>) = Default::default();
+    let mut placed: Vec<&Vm> = Vec::new();
+    let mut refused: BTreeMap<&str, usize> = BTreeMap::new();
     let mut by_project: BTreeMap<&Name, u32> = BTreeMap::new();
     for (project, outcome) in &outcomes {
         match outcome {
@@ -152,14 +154,15 @@ async fn every_slot_is_filled_once_and_quotas_are_exact() {
     drop(servers);
 }
 
-/// What the store holds is what was answered: no address twice, no node over its room, quotas that are sums.
+/// Checks that the store matches the responses: ids and addresses are unique, no node is oversubscribed, and
+/// quota usage equals the sum of the VMs.
 async fn check(cluster: &Cluster, client: &PlasmaClient, placed: &[&Vm], by_project: &BTreeMap<&Name, u32>) {
     let ids: BTreeSet<_> = placed.iter().map(|vm| vm.id).collect();
     let addresses: BTreeSet<_> = placed.iter().map(|vm| vm.address.unwrap()).collect();
     assert_eq!(
         (ids.len(), addresses.len()),
         (placed.len(), placed.len()),
-        "given twice"
+        "an id or address was assigned twice"
     );
     let mut by_node: BTreeMap<&str, u32> = BTreeMap::new();
     for vm in placed {
@@ -167,7 +170,7 @@ async fn check(cluster: &Cluster, client: &PlasmaClient, placed: &[&Vm], by_proj
     }
     for node in client.list_nodes().await.unwrap().items {
         let answered = by_node.get(node.name.as_str()).copied().unwrap_or(0);
-        assert_eq!(node.vms, answered, "{}: claims and answers differ", node.name);
+        assert_eq!(node.vms, answered, "{}: claims and responses differ", node.name);
         assert!(
             node.memory_bytes_claimed <= node.memory_bytes,
             "{} is oversubscribed",

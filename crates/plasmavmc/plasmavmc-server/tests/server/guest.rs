@@ -1,4 +1,4 @@
-//! Guest agent calls and metrics, through a server that the node is not connected to.
+//! Tests of guest agent calls and metrics, including through a server that the node is not connected to.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;

@@ -1,4 +1,4 @@
-//! SSH keys and user data, from the request to the agent.
+//! Tests that SSH keys and user data are validated and passed from the request to the agent.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -28,7 +28,8 @@ async fn keys_and_user_data_are_checked_and_reach_the_agent_clean() {
         .unwrap();
     let token = cluster.user("creator", Role::Admin, Node::Root);
     let post = async |mut body: Value| {
-        (body["name"], body["image"]) = ("web".into(), "tiny".into());
+        body["name"] = "web".into();
+        body["image"] = "tiny".into();
         let url = format!("https://{}/v1/projects/{project}/vms", server.address);
         let response = http
             .post(url)
@@ -63,7 +64,7 @@ async fn keys_and_user_data_are_checked_and_reach_the_agent_clean() {
         );
     }
 
-    // An older command line sends comment lines as entries.
+    // An older CLI sends comment lines as key entries.
     let keys = [
         "# team keys".to_owned(),
         format!("\u{feff}{}\r\n", SSH_KEY.replace(' ', "\t")),

@@ -1,4 +1,4 @@
-//! ISO images and CD-ROM drives, nodes without firmware, and VMs from appliances.
+//! Tests of ISO images and CD-ROM drives, of nodes that lack firmware, and of VMs created from appliances.
 
 use std::process::Command;
 
@@ -19,6 +19,7 @@ const EQUIPPED: Size = Size {
     ..SMALL
 };
 
+/// Shell script that builds an OVA appliance with 3 vCPUs, 640 MiB of memory, UEFI and three disks.
 const APPLIANCE: &str = r#"echo '<Envelope>
   <References><File id="a" href="a.vmdk"/><File id="b" href="b.vmdk"/></References>
   <DiskSection><Disk diskId="a" fileRef="a"/><Disk diskId="b" fileRef="b"/><Disk diskId="c" capacity="3145728"/></DiskSection>
@@ -32,7 +33,7 @@ const APPLIANCE: &str = r#"echo '<Envelope>
   </VirtualHardwareSection></VirtualSystem></Envelope>' > vm.ovf
   qemu-img create -f vmdk a.vmdk 1M; qemu-img create -f vmdk b.vmdk 2M; tar -cf out vm.ovf a.vmdk b.vmdk"#;
 
-/// Imports the file `out` that a script writes.
+/// Runs a shell script and imports the file `out` that it writes as a project image.
 async fn import(client: &PlasmaClient, image: &str, script: &str) -> ProjectImage {
     let directory = tempfile::tempdir().unwrap();
     let made = Command::new("sh")
@@ -62,7 +63,7 @@ fn config(mut fields: Value) -> VmConfig {
 
 async fn equipped_node(cluster: &Cluster, client: &PlasmaClient, hub: String) -> SimAgent {
     let agent = SimAgent::start(cluster, "node1", vec![hub], EQUIPPED).await;
-    until("the node is there", async || {
+    until("the node registers", async || {
         client.list_nodes().await.unwrap().items.pop()
     })
     .await;
@@ -171,7 +172,7 @@ async fn a_vm_from_an_appliance_has_its_size_firmware_and_disks() {
 
     client.delete_vm(&project, &name("pc")).await.unwrap();
     gone(&client, &project, "pc").await;
-    until("its data disks go with it", async || {
+    until("the data disks are deleted with the VM", async || {
         (client.get_quota(&project).await.unwrap().volumes_used == 0).then_some(())
     })
     .await;

@@ -1,4 +1,5 @@
-//! A cluster for one test: a store, certificates, a world of rights, servers. Everything goes when it is dropped.
+//! Test harness: a cluster with a store, certificates, an IAM fixture and servers. Each test has its own, and
+//! dropping it cleans everything up.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -21,11 +22,11 @@ use test_env::wait;
 use testkit::process::Process;
 use tokio::runtime::Runtime;
 
-/// Longest wait for anything in a test.
+/// Timeout for every wait in a test.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 const PREFIX: &str = "/plasmavmc/";
 
-/// The store of one test.
+/// The key-value store that backs a test cluster.
 enum Store {
     /// Debian's etcd without TLS and fsync. It takes as much CPU time as Chainfire, but a busy disk does not stall it.
     Etcd {
@@ -86,20 +87,21 @@ impl Store {
     }
 }
 
-/// Everything that servers and agents of one test share.
+/// The state that the servers and agents of one test share.
 pub(crate) struct Cluster {
     backend: Store,
     pub(crate) world: Arc<TestWorld>,
     pub(crate) tasks: Tasks,
     pub(crate) store: Client,
-    /// The address of servers that start from now on. With one, they forward calls to each other.
+    /// The host address of servers that are started from now on. If it is set, they forward calls to each
+    /// other.
     pub(crate) machine_address: Option<IpAddr>,
 }
 
-/// One running server, on a runtime of its own so that it can be killed.
+/// A running server. It has its own runtime so that it can be killed.
 pub(crate) struct Server {
     pub(crate) address: SocketAddr,
-    /// Where it can be cut off.
+    /// Fail points at which a test can halt the server in order to kill it.
     pub(crate) fail_points: FailPoints,
     tasks: Tasks,
     runtime: Option<Runtime>,
@@ -110,16 +112,17 @@ impl Server {
         self.address.to_string()
     }
 
-    /// Stops it in good order and waits for its end.
+    /// Shuts the server down gracefully and waits until it has stopped.
     pub(crate) async fn stop(self) {
         self.tasks.stop("the test stops the server");
         assert!(self.tasks.finished(PATIENCE).await, "the server did not stop");
     }
 
-    /// Cuts it off wherever it is: every task ends at its next await, nothing is said to anyone.
+    /// Simulates a crash: every task is dropped at its next await, without any graceful shutdown.
     pub(crate) fn kill(mut self) {
         if let Some(runtime) = self.runtime.take() {
-            // Like a killed process, it must have released its image directory before a successor starts.
+            // Wait for the runtime to end. Like a killed process, the server must have released its image
+            // directory before a successor starts.
             std::thread::spawn(|| runtime.shutdown_timeout(PATIENCE))
                 .join()
                 .unwrap();
@@ -146,7 +149,7 @@ impl Cluster {
         Self::start_on(Store::start_etcd()).await
     }
 
-    /// With a real Chainfire member as the store.
+    /// Starts a cluster whose store is a real Chainfire member.
     pub(crate) async fn start_on_chainfire() -> Self {
         Self::start_on(Store::Chainfire(Chainfire::start().await)).await
     }
@@ -154,7 +157,7 @@ impl Cluster {
     async fn start_on(backend: Store) -> Self {
         let store = backend.client("operator/root");
         let impatient = store.with_deadline(Duration::from_millis(500));
-        wait::until_async("the store serves", PATIENCE, async || impatient.get("/").await).await;
+        wait::until_async("the store is ready", PATIENCE, async || impatient.get("/").await).await;
         Self {
             store,
             backend,
@@ -164,7 +167,7 @@ impl Cluster {
         }
     }
 
-    /// The identity of a service or a node.
+    /// Returns a TLS identity for a service or node, such as `node/node01`.
     pub(crate) fn identity(&self, path: &str) -> Identity {
         self.backend.pki().identity(path)
     }
@@ -189,11 +192,9 @@ impl Cluster {
             .build()
             .unwrap();
         let tasks = Tasks::new();
-        let (name, data_dir, identity) = (
-            name.to_owned(),
-            self.folder_of(name),
-            self.identity("service/plasmavmc"),
-        );
+        let data_dir = self.folder_of(name);
+        let name = name.to_owned();
+        let identity = self.identity("service/plasmavmc");
         let authorizer = self.world.authorizer();
         let address = self.machine_address;
         let fail_points = FailPoints::here();
@@ -201,10 +202,11 @@ impl Cluster {
         let (say, bound) = tokio::sync::oneshot::channel();
         let stop = tasks.clone();
         let inside = runtime.enter();
-        // Inside the runtime, so that its connections die with the server.
+        // The client is created inside the server's runtime, so that its connections close when the server is
+        // killed.
         let chainfire = self.backend.client("service/plasmavmc");
         tasks.spawn("server", Kind::Critical, async move {
-            // One that was killed may hold the port for a moment more.
+            // A killed server may hold the port for a moment longer.
             let listen = config.listen;
             let listener = wait::until_async("the port is free", PATIENCE, async move || {
                 Listener::bind(listen).await
@@ -242,12 +244,13 @@ impl Cluster {
         self.server_with(name, config).await
     }
 
-    /// Where a server keeps its images: each its own, as on different machines.
+    /// Returns the directory in which a server stores its images. Each server has its own, as it would on a
+    /// separate host.
     pub(crate) fn folder_of(&self, server: &str) -> PathBuf {
         self.backend.pki().folder.path().join(format!("data-{server}"))
     }
 
-    /// The folder of the server of [`Self::ready`].
+    /// Returns the data directory of the server that [`Self::ready`] starts.
     pub(crate) fn data_dir(&self) -> PathBuf {
         self.folder_of("vmc-1")
     }
@@ -256,14 +259,14 @@ impl Cluster {
         self.backend.pki().authority.cert_pem()
     }
 
-    /// A user with a role somewhere; the token to sign in with.
+    /// Creates a user with `role` at the given scope, and returns the user's access token.
     pub(crate) fn user(&self, name: &str, role: Role, place: Node) -> String {
         let user = self.world.user(name).unwrap();
         self.world.bind(user, role, place);
         self.world.token(user).unwrap()
     }
 
-    /// Creates the administrator `root`.
+    /// Creates the administrator `root` and returns a token provider that renews its token.
     pub(crate) fn admin_token(&self) -> Arc<dyn TokenProvider> {
         let user = self.world.user("root").unwrap();
         self.world.bind(user, Role::Admin, Node::Root);
@@ -284,7 +287,8 @@ impl Cluster {
         PlasmaClient::new(&url, tls, token).unwrap()
     }
 
-    /// A server, an administrator's client of it, the project `default`, and the image `tiny`.
+    /// Starts a server and creates the project `default` and the image `tiny`. Returns the server, an
+    /// administrator's client and the project name.
     pub(crate) async fn ready(&self) -> (Server, PlasmaClient, Name) {
         self.world.project("default").unwrap();
         let token = self.user("root", Role::Admin, Node::Root);
@@ -307,8 +311,9 @@ impl Cluster {
         client.upload_image(&upload, |_, _| {}).await.unwrap();
     }
 
-    /// All keys below `/plasmavmc/` but those of images, nodes' descriptions, sessions, servers, the election,
-    /// remembered requests, audit records, operations and the trash.
+    /// Returns the keys under `/plasmavmc/`, except for those that outlive a VM: images, node info, sessions,
+    /// servers, the election, idempotency records, audit records, operations, the change feed, usage and the
+    /// trash.
     pub(crate) async fn keys_of_vms(&self) -> Vec<String> {
         let listing = self.store.list(PREFIX).await.unwrap();
         let lasting = [
@@ -338,12 +343,13 @@ pub(crate) fn name(text: &str) -> Name {
     text.parse().unwrap()
 }
 
-/// Waits until `check` gives something.
+/// Polls `check` until it returns `Some`. Panics after [`PATIENCE`].
 pub(crate) async fn until<T>(what: &str, check: impl AsyncFnMut() -> Option<T>) -> T {
     wait::until_async(what, PATIENCE, check).await
 }
 
-/// An access token that is renewed every minute, because full-size tests outlast a token's ten minutes.
+/// An access token that is renewed every minute, because full-size tests run longer than a token's lifetime
+/// of ten minutes.
 struct RenewedToken {
     world: Arc<TestWorld>,
     user: PrincipalId,

@@ -1,5 +1,5 @@
-//! The same request under the same key is carried out once and answered alike, whatever it changes; the same key with
-//! another request is refused; keys are forgotten after their time.
+//! Tests of idempotency keys. A request that is repeated with the same key runs once and gets the same
+//! response. Reusing a key for a different request is refused. Keys expire after their retention period.
 
 use plasmavmc_client::types::{Power, VmCreate, VmStop};
 use plasmavmc_client::{KEY_HEADER, PlasmaClient};
@@ -10,20 +10,21 @@ use crate::harness::{Cluster, Server, name, until};
 use crate::lifecycle::settled;
 use crate::races::{Three, three};
 
-/// A change, and another one of the same kind.
+/// A mutating request, and a different request with the same method that reuses its key.
 struct Change {
     call: &'static str,
     path: &'static str,
     body: &'static str,
     other_path: &'static str,
     other_body: &'static str,
-    /// The state that the VM `web` has to reach before the next one.
+    /// The state that the VM `web` must reach before the next mutation is sent.
     then: Option<&'static str>,
 }
 
+/// Query string for uploading the raw image whose contents are `abc`.
 const ABC: &str = "?format=raw&sha256=ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
 
-/// Every change that there is, in an order in which each can be done.
+/// The mutations under test, ordered so that each one succeeds.
 const CHANGES: [Change; 15] = [
     change(
         "PATCH",
@@ -106,6 +107,7 @@ const CHANGES: [Change; 15] = [
     ),
 ];
 
+/// A mutation whose conflicting request differs in its body.
 const fn change(
     call: &'static str,
     path: &'static str,
@@ -122,6 +124,7 @@ const fn change(
     }
 }
 
+/// A mutation without a body, whose conflicting request differs in its path.
 const fn elsewhere(call: &'static str, path: &'static str, other_path: &'static str) -> Change {
     Change {
         other_path,
@@ -162,7 +165,8 @@ impl Caller<'_> {
     }
 }
 
-/// The paths of the interface's description that change something, with what they have to say about the key.
+/// Returns the id of each mutating operation in the OpenAPI document, and whether it accepts an idempotency
+/// key.
 fn described() -> Vec<(String, bool)> {
     let openapi: Value = serde_json::from_str(&plasmavmc_server::openapi_json()).unwrap();
     let mut found = Vec::new();
@@ -251,7 +255,7 @@ async fn a_late_repetition_undoes_nothing() {
     })
     .await;
     settled(&clients[0], &project, "web").await;
-    // The same stop, twelve times at once, through all servers.
+    // Send the same stop request twelve times concurrently, spread over all servers.
     let keyed: Vec<_> = clients
         .iter()
         .map(|client| client.with_idempotency_key("stop-1"))
@@ -285,13 +289,13 @@ async fn requests_are_forgotten_after_their_time() {
         let prefix = "/plasmavmc/v1/requests/";
         cluster.store.list(prefix).await.unwrap().kvs.len()
     };
-    // That of the image, too.
+    // One record is for the quota and one for the image upload.
     assert_eq!(remembered().await, 2);
     server.stop().await;
     let mut config = Cluster::config();
     config.request_memory_s = 1;
     let _short = cluster.server_with("vmc-2", config).await;
-    until("the requests are forgotten", async || {
+    until("the idempotency records expire", async || {
         (remembered().await == 0).then_some(())
     })
     .await;

@@ -1,4 +1,4 @@
-//! Images that the server downloads, and uploads without a digest.
+//! Tests of images that the server downloads from a URL, and of uploads without a digest.
 
 use axum::routing::get;
 use iam_client::{Node, Role};
@@ -9,11 +9,13 @@ use crate::harness::{Cluster, name};
 
 const DEBIAN: &str = "/images/cloud/trixie/latest";
 
+/// Returns a minimal disk image: one sector with a boot signature.
 fn disk() -> Vec<u8> {
     [vec![7; 510], vec![0x55, 0xaa]].concat()
 }
 
-/// Serves [`disk`] under the paths of Debian's publisher.
+/// Returns the URL of a local mirror, and the future that serves it. The mirror has [`disk`] and its checksum
+/// at Debian's paths.
 async fn mirror() -> (String, impl Future<Output = ()>) {
     let sums = format!(
         "{}  other.qcow2\n{}  debian-13-generic-amd64.qcow2\n",
@@ -62,7 +64,7 @@ async fn check_imports(mirror: &str) {
         expect(&tenant, body.clone(), 403, "vmc.image.import").await;
         expect(&admin, body, 201, &sha256).await;
     }
-    // A checksum file is an address too.
+    // A custom checksum URL needs the same permission as a custom image URL.
     let own_sums = json!({"name": "x", "catalog": "rocky-9", "checksum": sums});
     expect(&tenant, own_sums, 403, "vmc.image.import").await;
     for (body, status, text) in [

@@ -1,4 +1,4 @@
-//! Images through the interface and to agents.
+//! Tests of image upload, deletion, replication between servers, and download by agents.
 
 use std::collections::BTreeSet;
 
@@ -22,6 +22,7 @@ fn upload(cluster: &Cluster, image: &str, format: ImageFormat, bytes: &[u8]) -> 
     }
 }
 
+/// Attempts an upload that must fail, and returns the error as `kind: message`.
 async fn refused(client: &PlasmaClient, upload: &ImageUpload) -> String {
     let error = client.upload_image(upload, |_, _| {}).await.unwrap_err();
     let ClientError::Api { detail, .. } = &error else {
@@ -30,7 +31,7 @@ async fn refused(client: &PlasmaClient, upload: &ImageUpload) -> String {
     format!("{}: {}", detail.kind, detail.message)
 }
 
-/// Names of all files below the server's folder.
+/// Returns the file names in the server's `images` and `images/incoming` directories.
 fn files(cluster: &Cluster) -> BTreeSet<String> {
     let images = cluster.data_dir().join("images");
     let list = |path| {
@@ -102,7 +103,7 @@ async fn an_image_in_use_stays_and_an_unused_one_goes_with_its_bytes() {
     assert_eq!(
         client.get_image(&name("tiny")).await.unwrap(),
         first,
-        "the same bytes again change nothing"
+        "importing the same bytes again changes nothing"
     );
 
     let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
@@ -188,13 +189,21 @@ async fn an_image_outlives_the_server_that_it_was_imported_at() {
     let bytes = "tiny".repeat(1000).into_bytes();
     let sha256 = client.get_image(&name("tiny")).await.unwrap().sha256;
     let file = |server: &str| cluster.folder_of(server).join("images").join(&sha256);
-    let copied = async |server: &str| until("a copy", async || std::fs::read(file(server)).ok()).await;
+    let copied = async |server: &str| {
+        until("the image is replicated", async || {
+            std::fs::read(file(server)).ok()
+        })
+        .await
+    };
 
-    // What has gone bad on one disk does not spread; the same file imported again mends it.
+    // A corrupted file is not replicated to other servers. Importing the same image again repairs it.
     std::fs::write(file("vmc-1"), "rotten").unwrap();
     let second = cluster.server("vmc-2").await;
     let passed_on = async || fetch_image(&node, &second.endpoint(), &sha256, 2).await.ok();
-    assert_eq!(until("the first server is asked", passed_on).await, b"tten");
+    assert_eq!(
+        until("the fetch is forwarded to the first server", passed_on).await,
+        b"tten"
+    );
     cluster.import(&client, "tiny").await;
     assert!(copied("vmc-2").await == bytes);
 
@@ -217,10 +226,15 @@ async fn a_damaged_copy_does_not_block_replication_of_an_intact_one() {
     let (_first, client, _) = cluster.ready().await;
     let sha256 = client.get_image(&name("tiny")).await.unwrap().sha256;
     let file = |server: &str| cluster.folder_of(server).join("images").join(&sha256);
-    let copied = async |server: &str| until("a copy", async || std::fs::read(file(server)).ok()).await;
+    let copied = async |server: &str| {
+        until("the image is replicated", async || {
+            std::fs::read(file(server)).ok()
+        })
+        .await
+    };
     let _second = cluster.server("vmc-2").await;
     let intact = copied("vmc-2").await;
-    // The order in which servers are asked depends on their ports.
+    // The order in which peers are tried depends on their ports, so damage each copy in turn.
     for (damaged, new) in [("vmc-1", "vmc-3"), ("vmc-2", "vmc-4")] {
         std::fs::write(file(damaged), "damaged").unwrap();
         let server = cluster.server(new).await;
@@ -230,11 +244,11 @@ async fn a_damaged_copy_does_not_block_replication_of_an_intact_one() {
     }
 }
 
-/// A small file system in memory, unmounted when dropped.
+/// A small tmpfs that is unmounted when dropped.
 struct SmallDisk(std::path::PathBuf);
 
 impl SmallDisk {
-    /// `None` where this process may not mount.
+    /// Mounts the tmpfs. Returns `None` if this process may not mount file systems.
     fn mount(at: &std::path::Path, size: &str) -> Option<Self> {
         std::fs::create_dir_all(at).unwrap();
         let mount = std::process::Command::new("mount")

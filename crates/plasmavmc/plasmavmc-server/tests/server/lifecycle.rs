@@ -1,4 +1,4 @@
-//! A VM's life through the interface.
+//! API tests of the VM lifecycle, and wait helpers that other tests share.
 
 use plasmavmc_client::names;
 use plasmavmc_client::types::{NodeState, Power, Vm, VmCreate, VmState, VmStop};
@@ -12,6 +12,7 @@ use crate::harness::{Cluster, name, until};
 pub(crate) const SSH_KEY: &str =
     "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIGCSLepQd+6TnlADzy7nZI9VNQmvkSViPRrMFuj5UiRP ada@laptop";
 
+/// Waits until the VM has reached its desired state, and returns it.
 pub(crate) async fn settled(client: &PlasmaClient, project: &Name, vm: &str) -> Vm {
     until(&format!("{vm} settles"), async || {
         let vm = client.get_vm(project, &name(vm)).await.unwrap();
@@ -20,8 +21,9 @@ pub(crate) async fn settled(client: &PlasmaClient, project: &Name, vm: &str) -> 
     .await
 }
 
+/// Waits until the API no longer finds the VM.
 pub(crate) async fn gone(client: &PlasmaClient, project: &Name, vm: &str) {
-    until(&format!("{vm} goes"), async || {
+    until(&format!("{vm} is deleted"), async || {
         client
             .get_vm(project, &name(vm))
             .await
@@ -78,7 +80,7 @@ async fn a_vm_is_created_stopped_started_and_deleted_and_nothing_is_left() {
         .get(&key)
         .await
         .unwrap()
-        .expect("a running VM has a name");
+        .expect("a running VM has a DNS record");
     let published = names::parse(&published.key, &published.value).unwrap();
     assert_eq!(
         (published.vm, published.addresses),
@@ -94,7 +96,7 @@ async fn a_vm_is_created_stopped_started_and_deleted_and_nothing_is_left() {
     assert_eq!(stopped.state, VmState::Stopped);
     assert!(
         cluster.store.get(&key).await.unwrap().is_none(),
-        "a stopped VM has no name"
+        "a stopped VM has no DNS record"
     );
     let again = client
         .stop_vm(&project, &name("web"), &VmStop::default())
@@ -219,7 +221,7 @@ async fn the_same_idempotency_key_gives_the_same_vm() {
     client.delete_vm(&project, &name("web")).await.unwrap();
     gone(&client, &project, "web").await;
     assert_eq!(cluster.keys_of_vms().await, Vec::<String>::new());
-    // A repetition that comes late makes no second one.
+    // A retry that arrives after the deletion does not create a second VM.
     assert_eq!(create(&request, "key-1").await.unwrap().id, first.id);
     assert_eq!(cluster.keys_of_vms().await, Vec::<String>::new());
 }
@@ -301,7 +303,7 @@ async fn a_node_that_is_down_frees_nothing() {
     );
     let deleting = client.delete_vm(&project, &name("web")).await.unwrap();
     assert_eq!(deleting.state, VmState::Deleting);
-    // Two sweeps long nothing is freed.
+    // Wait for two sweeps, which must not free anything.
     tokio::time::sleep(std::time::Duration::from_millis(2500)).await;
     assert_eq!(cluster.keys_of_vms().await, before);
 
@@ -364,7 +366,7 @@ async fn a_node_full_of_large_vms_can_connect_again() {
         client.list_nodes().await.unwrap().items.pop()
     })
     .await;
-    // Together more than the 4 MiB that one gRPC message may have.
+    // Together, these assignments exceed the 4 MiB limit of a gRPC message.
     let creations = (0..VMS).map(|number| {
         let client = &client;
         let project = &project;
@@ -377,13 +379,13 @@ async fn a_node_full_of_large_vms_can_connect_again() {
         async move { client.create_vm(project, &request, None).await.unwrap() }
     });
     futures::future::join_all(creations).await;
-    until("the agent has them", async || {
+    until("the agent has all VMs", async || {
         (agent.guests().len() == VMS).then_some(())
     })
     .await;
     agent.die().await;
     let again = SimAgent::start(&cluster, "node01", vec![server.endpoint()], size).await;
-    until("a new agent is told everything", async || {
+    until("a new agent receives all VMs", async || {
         (again.guests().len() == VMS).then_some(())
     })
     .await;

@@ -1,10 +1,10 @@
-//! The server as its users and agents see it: the real router over TLS, Debian's etcd as the store, simulated agents
-//! that speak the real protocol.
+//! Integration tests of the PlasmaVMC server. They run the real router over TLS, with Debian's etcd as the
+//! store and simulated agents that speak the real protocol.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
-    reason = "tests: a panic is the report of a failure"
+    reason = "tests report failures by panicking"
 )]
 
 mod acts;

@@ -1,4 +1,5 @@
-//! Running VMs go to other nodes: each is on one node at every moment, whatever comes between.
+//! Tests of live migration, draining and maintenance. A VM must run on exactly one node, however its
+//! migration is interrupted.
 
 use std::sync::{Arc, Mutex};
 
@@ -15,7 +16,7 @@ use crate::harness::{Cluster, name, until};
 use crate::lifecycle::{gone, settled};
 use crate::volumes::is;
 
-/// Points that a migration passes in the server.
+/// The server's fail points on the path of a migration.
 const POINTS: [&str; 6] = [
     "migrate.decided",
     "migrate.begun",
@@ -38,6 +39,7 @@ fn to(node: &str) -> VmMigrate {
     }
 }
 
+/// Waits until exactly `count` nodes have registered.
 pub(crate) async fn nodes(client: &PlasmaClient, count: usize) {
     until("the nodes register", async || {
         (client.list_nodes().await.unwrap().items.len() == count).then_some(())
@@ -45,6 +47,7 @@ pub(crate) async fn nodes(client: &PlasmaClient, count: usize) {
     .await;
 }
 
+/// Waits until the operation of `vm` has succeeded or failed, and returns it.
 pub(crate) async fn ended(client: &PlasmaClient, project: &Name, vm: &Vm) -> Operation {
     let id = vm.operation.as_ref().unwrap();
     until("the operation ends", async || {
@@ -54,7 +57,7 @@ pub(crate) async fn ended(client: &PlasmaClient, project: &Name, vm: &Vm) -> Ope
     .await
 }
 
-/// On which nodes a VM's CPUs run.
+/// Returns the nodes on which the VM's vCPUs are running.
 fn running_on(agents: &[&SimAgent], vm: &Vm) -> Vec<String> {
     let runs = |agent: &&&SimAgent| {
         agent.guests().iter().any(|guest| {
@@ -70,10 +73,11 @@ fn running_on(agents: &[&SimAgent], vm: &Vm) -> Vec<String> {
         .collect()
 }
 
-/// The only copy runs where the control plane says, and nothing else is claimed or kept.
+/// Waits until the VM runs only on the node that the control plane reports, with no other guest, claim or
+/// eviction record left. Returns the VM.
 async fn one_copy(cluster: &Cluster, client: &PlasmaClient, agents: &[&SimAgent], vm: &Vm) -> Vm {
     let mut last = String::new();
-    until("one copy, where it should be", async || {
+    until("the VM runs only on its assigned node", async || {
         let now = client.get_vm(&vm.project, &vm.name).await.ok()?;
         let nodes = client.list_nodes().await.ok()?.items;
         let claimed = nodes.iter().filter(|node| node.vms > 0);
@@ -132,21 +136,21 @@ async fn a_running_vm_moves_with_its_disk_and_its_address() {
     assert_eq!((there.node.as_deref(), there.epoch), (Some("node2"), 2));
     assert_eq!((there.address, there.id), (web.address, web.id));
     assert_eq!(is(&client, &project, "web", VolumeState::Attached).await.epoch, 2);
-    assert_eq!(b.guests()[0].starts, 0, "it was never started there");
+    assert_eq!(b.guests()[0].starts, 0, "the guest was not booted on the target");
     let again = keyed
         .migrate_vm(&project, &web.name, &VmMigrate::default())
         .await
         .unwrap();
-    assert_eq!(again, begun, "the same request is answered alike");
+    assert_eq!(again, begun, "a repeated request gets the same response");
 
-    // Pausing is no reason to stay, and reaches it wherever it is.
+    // A pause does not abort the migration, and is applied on whichever node has the VM.
     let back = client
         .migrate_vm(&project, &web.name, &to("node1"))
         .await
         .unwrap();
     client.pause_vm(&project, &web.name).await.unwrap();
     assert_eq!(ended(&client, &project, &back).await.kind, "migrate");
-    until("it is back and paused", async || {
+    until("the VM is paused on node1", async || {
         let vm = client.get_vm(&project, &web.name).await.unwrap();
         (vm.paused && vm.node.as_deref() == Some("node1")).then_some(())
     })
@@ -174,7 +178,7 @@ async fn a_running_vm_moves_with_its_disk_and_its_address() {
     }
     client.delete_vm(&project, &web.name).await.unwrap();
     gone(&client, &project, "web").await;
-    until("nothing is left", async || {
+    until("all keys are deleted", async || {
         cluster.keys_of_vms().await.is_empty().then_some(())
     })
     .await;
@@ -206,7 +210,7 @@ async fn what_comes_between_leaves_the_vm_where_it_was() {
         clumsy.memory.lock().unwrap().mood = Mood::Willing;
     }
 
-    // Whoever wants it off does not wait for its arrival.
+    // A stop supersedes a stalled migration instead of waiting for it.
     b.memory.lock().unwrap().mood = Mood::Silent;
     let begun = client
         .migrate_vm(&project, &web.name, &VmMigrate::default())
@@ -224,7 +228,7 @@ async fn what_comes_between_leaves_the_vm_where_it_was() {
         .unwrap();
     let failed = ended(&client, &project, &begun).await;
     assert!(failed.error.unwrap().contains("superseded by `stop`"));
-    until("it is off", async || {
+    until("the VM is stopped", async || {
         let vm = client.get_vm(&project, &web.name).await.unwrap();
         (vm.state == VmState::Stopped).then_some(())
     })
@@ -246,7 +250,7 @@ async fn what_comes_between_leaves_the_vm_where_it_was() {
         "cancelled by root; the VM stays on node node1"
     );
 
-    // The other node is lost on the way.
+    // The target node dies during the migration.
     let begun = client
         .migrate_vm(&project, &web.name, &VmMigrate::default())
         .await
@@ -258,7 +262,7 @@ async fn what_comes_between_leaves_the_vm_where_it_was() {
     let agents = [&a, &back];
     one_copy(&cluster, &client, &agents, &web).await;
 
-    // Every one of them has spent an epoch.
+    // Each of the five failed migrations has used up an epoch.
     back.memory.lock().unwrap().mood = Mood::Willing;
     let begun = client
         .migrate_vm(&project, &web.name, &VmMigrate::default())
@@ -289,9 +293,10 @@ async fn servers_die_at_every_point_of_a_migration_and_one_copy_runs() {
             agents.push(SimAgent::start_with(&cluster, node, hubs.clone(), MOVES, memory.clone()).await);
         }
         for memory in &memories {
-            until("the node registers with the server that will die", async || {
-                memory.lock().unwrap().heard.contains(&"full sync").then_some(())
-            })
+            until(
+                "the node registers with the server that will be killed",
+                async || memory.lock().unwrap().heard.contains(&"full sync").then_some(()),
+            )
             .await;
         }
         if web.is_none() {
@@ -360,9 +365,9 @@ async fn a_drained_node_keeps_only_what_cannot_leave() {
     });
     assert_eq!((stay.len(), nowhere.count()), (4, 4), "{stay:?}");
 
-    // Room that comes later is used.
+    // The drain continues when a node with free capacity joins.
     let _b = SimAgent::start(&cluster, "node2", hub, MOVES).await;
-    let left = until("only one is left", async || {
+    let left = until("only the pinned VM remains", async || {
         let left = client.node_vms(&name("node1")).await.unwrap().items;
         (left.len() == 1).then_some(left)
     })
@@ -414,7 +419,7 @@ async fn vms_leave_for_maintenance_and_return_afterwards() {
 
     client.set_maintenance(&node1, true).await.unwrap();
     until("the node is empty", empty).await;
-    // Repeating the request forgets nothing.
+    // Repeating the request keeps the record of the VMs that must return.
     let again = client.set_maintenance(&node1, true).await.unwrap();
     assert_eq!(again, Maintenance::new(MaintenanceState::On, 4));
     client
@@ -443,7 +448,7 @@ async fn vms_leave_for_maintenance_and_return_afterwards() {
     client.update_node(&node1, &schedulable(true)).await.unwrap();
     until("maintenance is over", over).await;
     assert_eq!(empty().await, Some(()));
-    // Without maintenance, disabling it lifts no cordon.
+    // Disabling maintenance on a node that is not in maintenance does not lift its cordon.
     client.update_node(&node1, &schedulable(false)).await.unwrap();
     client.set_maintenance(&node1, false).await.unwrap();
     assert!(!client.get_node(&node1).await.unwrap().schedulable);
@@ -462,7 +467,7 @@ async fn a_drain_is_an_operation_that_can_be_cancelled_and_outlives_its_server()
         ..NodeUpdate::default()
     };
     let newest = async |state| {
-        until("the drain's state", async || {
+        until("the drain reaches the expected state", async || {
             let mut all = insist("listing", async || client.cluster_operations(10).await).await;
             all.pop()
                 .filter(|operation| operation.kind == "drain" && operation.state == state)
@@ -497,7 +502,7 @@ async fn a_drain_is_an_operation_that_can_be_cancelled_and_outlives_its_server()
     )
     .await;
 
-    // What a node carries out cannot be cancelled.
+    // An operation that a node carries out cannot be cancelled.
     b.hang_up().await;
     let pause = client
         .pause_vm(&project, &name("web"))

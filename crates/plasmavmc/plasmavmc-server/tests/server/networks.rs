@@ -1,4 +1,5 @@
-//! Networks of projects' own: the same addresses twice, none twice in one, and no VM in a network that is gone.
+//! Tests of private networks: projects may use the same subnet, addresses are unique within a network, and a
+//! network that has VMs cannot be deleted.
 
 use std::collections::BTreeSet;
 
@@ -27,7 +28,7 @@ async fn two_projects_have_the_same_addresses() {
         (client.list_nodes().await.unwrap().items.len() == 2).then_some(())
     })
     .await;
-    // Five addresses are for VMs in a network of eight.
+    // Five of the eight addresses in a /29 are available to VMs.
     let mut taken = Vec::new();
     for project in ["default", "other"] {
         let project = name(project);
@@ -52,9 +53,9 @@ async fn two_projects_have_the_same_addresses() {
     let (ours, theirs) = taken.split_at(5);
     let set = |half: &[std::net::IpAddr]| half.iter().copied().collect::<BTreeSet<_>>();
     assert_eq!((set(ours).len(), set(ours)), (5, set(theirs)));
-    // Only the node that can keep them apart has them, and it is told which is which.
+    // All VMs are placed on the node that can isolate networks, and each NIC carries its network's number.
     assert_eq!(old.guests().len(), 0);
-    until("the node has all", async || {
+    until("the node has all VMs", async || {
         (new.guests().len() == 10).then_some(())
     })
     .await;

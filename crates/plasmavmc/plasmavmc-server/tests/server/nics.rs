@@ -1,4 +1,5 @@
-//! NICs: what is refused, who may have which address, and that every claim is released when the node has given it up.
+//! Tests of NICs: validation, ownership of addresses, and the release of each claim once the node has removed
+//! the NIC.
 
 use hearth_types::Name;
 use plasmavmc_client::settings::VmDetails;
@@ -20,7 +21,7 @@ fn body<T: DeserializeOwned>(json: Value) -> T {
     serde_json::from_value(json).unwrap()
 }
 
-/// One node, and the project `default` with the network `back`.
+/// A cluster with one node, and the project `default` with the network `back`.
 struct Fixture {
     client: PlasmaClient,
     project: Name,
@@ -59,11 +60,13 @@ impl Fixture {
         gone(&self.client, &self.project, vm).await;
     }
 
+    /// Returns whether the store has a claim on the given IP or MAC address.
     async fn is_claimed(&self, what: &str) -> bool {
         let keys = self.cluster.keys_of_vms().await;
         keys.iter().any(|key| key.rsplit('/').next() == Some(what))
     }
 
+    /// Deletes the network and asserts that no keys remain.
     async fn nothing_is_left(&self) {
         self.client
             .delete_network(&self.project, &name("back"))
@@ -270,7 +273,7 @@ async fn a_removed_nic_keeps_its_address_until_the_node_has_removed_it() {
     settled(client, project, "web").await;
     assert!(!it.is_claimed("10.0.0.5").await && !it.is_claimed("02:00:00:00:00:05").await);
 
-    // Deleting the VM does not release the address again, which another VM has by then.
+    // Deleting the VM must not release the address a second time, because another VM now holds it.
     it.create("default", "heir", json!([nic])).await.unwrap();
     it.delete("web").await;
     assert!(it.is_claimed("10.0.0.5").await);

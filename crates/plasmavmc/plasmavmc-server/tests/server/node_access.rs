@@ -1,4 +1,4 @@
-//! A node acts only for itself and for its own VMs.
+//! Tests that a node can act only for itself and its own VMs.
 
 use hearth_service::client::{ChannelOptions, channel};
 use plasmavmc_client::agent::agent_hub_client::AgentHubClient;
@@ -22,7 +22,8 @@ use crate::migration::nodes;
 pub(crate) struct Impostor(Channel);
 
 impl Impostor {
-    /// Responds to the request. If the hub accepts that, the real node's response comes too late.
+    /// Responds to the request in place of the real node. If the hub accepted this response, the real node's
+    /// would come too late.
     pub(crate) async fn respond(self, request: &hub_message::Kind) {
         match request {
             hub_message::Kind::OpenConsole(open) => {
@@ -34,7 +35,7 @@ impl Impostor {
                 let attached = AgentHubClient::new(self.0)
                     .console_attach(futures::stream::iter([chunk]))
                     .await;
-                // It ends when the hub has decided.
+                // Wait for the stream to end, which means that the hub has handled the attempt.
                 let _ = attached.unwrap().into_inner().message().await;
             }
             hub_message::Kind::OpenTransfer(id) => {
@@ -114,7 +115,7 @@ async fn a_node_speaks_for_itself_only() {
             Some(&cluster.identity(identity)),
             &ChannelOptions::default(),
         );
-        // The stream stays open from this side until the hub ends it.
+        // Keep the request stream open, so that only the hub can end the session.
         let messages =
             futures::StreamExt::chain(futures::stream::iter([hello(node)]), futures::stream::pending());
         let mut answers = match AgentHubClient::new(hub.unwrap()).session(messages).await {
@@ -123,7 +124,7 @@ async fn a_node_speaks_for_itself_only() {
         };
         match answers.message().await {
             Ok(Some(_)) => Code::Ok,
-            Ok(None) => panic!("the stream ended without a word"),
+            Ok(None) => panic!("the stream ended without a message"),
             Err(status) => status.code(),
         }
     };

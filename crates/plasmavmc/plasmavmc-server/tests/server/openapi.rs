@@ -1,4 +1,4 @@
-//! The committed description of the interface is that of the code.
+//! Checks that the committed OpenAPI document matches the code.
 
 use std::path::Path;
 

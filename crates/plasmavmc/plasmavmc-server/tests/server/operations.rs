@@ -1,4 +1,4 @@
-//! Operations: each request to a VM has one, and it ends whatever dies on the way.
+//! Tests that every VM request has an operation, and that the operation ends even if a server or agent dies.
 
 use std::time::Duration;
 
@@ -62,7 +62,7 @@ async fn every_request_to_a_vm_has_an_operation_that_ends() {
     check("reset", client.reset_vm(&project, &web).await.unwrap()).await;
     check("stop", client.stop_vm(&project, &web, &how).await.unwrap()).await;
     check("start", client.start_vm(&project, &web).await.unwrap()).await;
-    // It runs already: the operation of that is done where it begins, and changes nothing.
+    // Starting a running VM changes nothing, so its operation is done immediately.
     let again = client.start_vm(&project, &web).await.unwrap();
     assert_eq!(get(&client, &project, &again).await.state, OperationState::Done);
     check("start", again).await;
@@ -71,7 +71,7 @@ async fn every_request_to_a_vm_has_an_operation_that_ends() {
 
     let seen = client.all_operations(&project, 100).await.unwrap();
     let seen: Vec<_> = seen.into_iter().map(|operation| operation.id).collect();
-    assert_eq!(seen, ids, "the list is in the order of asking");
+    assert_eq!(seen, ids, "operations are listed in request order");
     let page = PageQuery {
         page_size: Some(3),
         page_token: None,
@@ -93,7 +93,7 @@ async fn an_operation_survives_its_server_and_ends_when_another_one_follows() {
         client.list_nodes().await.unwrap().items.pop()
     })
     .await;
-    // The agent is not there, but its node's lease is.
+    // Disconnect the agent but keep its node's lease, so that operations stay pending.
     agent.hang_up().await;
     let pending = client
         .create_vm(&project, &VmCreate::new("web", "tiny"), None)
@@ -150,7 +150,7 @@ async fn the_reconciler_ends_what_nothing_else_ends_and_forgets_it_in_time() {
         .create_vm(&project, &VmCreate::new("web", "tiny"), None)
         .await
         .unwrap();
-    // One whose VM is gone, as an older server leaves it behind.
+    // Store an operation whose VM no longer exists, as an older server can leave behind.
     let id = pending.operation.clone().unwrap();
     let key = format!("/plasmavmc/v1/operations/{}/{id}", pending.project_id);
     let record = cluster.store.get(&key).await.unwrap().unwrap();
@@ -186,13 +186,13 @@ async fn the_reconciler_ends_what_nothing_else_ends_and_forgets_it_in_time() {
     config.operation_memory_s = 1;
     let forgetful = cluster.server_with("vmc-3", config).await;
     let client = cluster.client(&forgetful, &token);
-    until("what has ended is forgotten", async || {
+    until("ended operations expire", async || {
         let left = client.all_operations(&project, 100).await.unwrap();
         left.is_empty().then_some(())
     })
     .await;
     tokio::time::sleep(Duration::from_millis(10)).await;
-    // What is open is not: the VM's next operation.
+    // A pending operation does not expire.
     let open = client.delete_vm(&project, &name("web")).await.unwrap();
     tokio::time::sleep(Duration::from_millis(2500)).await;
     assert_eq!(get(&client, &project, &open).await.state, OperationState::Pending);

@@ -1,4 +1,4 @@
-//! Quotas, groups, cordons and labels, and what the explanation says of them.
+//! Tests of quotas, placement groups, cordons and labels, and of how placement explanations report them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -55,7 +55,7 @@ async fn a_quota_holds_under_parallel_creates_and_what_is_used_is_exact() {
             Err(error) => drop(refused.insert(refusal(&error))),
         }
     }
-    // Four of 256 MiB fill the memory before the fifth is asked for.
+    // Four VMs of 256 MiB exhaust the memory quota before the limit of five VMs is reached.
     assert_eq!(placed.len(), 4);
     expect_test::expect![[r#"
         {
@@ -86,7 +86,7 @@ async fn a_quota_holds_under_parallel_creates_and_what_is_used_is_exact() {
     for vm in &placed {
         client.delete_vm(&project, &vm.name).await.unwrap();
     }
-    until("nothing is left, the count neither", async || {
+    until("all keys are deleted, including the usage record", async || {
         cluster.keys_of_vms().await.is_empty().then_some(())
     })
     .await;
@@ -103,11 +103,11 @@ async fn vms_of_before_there_were_quotas_are_counted() {
             .await
             .unwrap();
     }
-    // As an older server leaves it: VMs, and no count.
+    // Simulate the state that an older server leaves: VMs without a usage record.
     let quotas = cluster.store.list("/plasmavmc/v1/quotas/").await.unwrap();
     assert_eq!(quotas.kvs.len(), 1);
     cluster.store.delete(&quotas.kvs[0].key).await.unwrap();
-    until("the sweep counts", async || {
+    until("the sweep recounts the usage", async || {
         (client.get_quota(&project).await.unwrap().vms_used == 2).then_some(())
     })
     .await;
@@ -116,7 +116,7 @@ async fn vms_of_before_there_were_quotas_are_counted() {
         ..QuotaLimits::default()
     };
     cluster.store.delete(&quotas.kvs[0].key).await.unwrap();
-    // Whoever sets a limit counts at once.
+    // Setting a limit recounts the usage immediately.
     assert_eq!(client.set_quota(&project, &limits).await.unwrap().vms_used, 2);
     let error = client
         .create_vm(&project, &VmCreate::new("three", "tiny"), None)
@@ -170,7 +170,7 @@ async fn groups_keep_vms_apart_and_together() {
         .await
         .unwrap();
 
-    // All at once, so that they race for nodes and for the group.
+    // Create all VMs concurrently, so that they race for nodes and for the group.
     let (dbs, apps) = futures::future::join(
         futures::future::join_all((0..5).map(|n| create_in(&client, &project, format!("db-{n}"), "db"))),
         futures::future::join_all((0..5).map(|n| create_in(&client, &project, format!("app-{n}"), "app"))),
@@ -194,7 +194,7 @@ async fn groups_keep_vms_apart_and_together() {
     assert_eq!((shown.vms, shown.members.len()), (3, 3));
     let vm = shown.members[0].clone();
     let explained = client.explain_vm(&project, &vm.name).await.unwrap();
-    // Without itself, its own node is the only one that fits.
+    // The explanation ignores the VM itself, so its own node is the only one that fits.
     let fits: Vec<_> = explained.nodes.iter().filter(|node| node.fits).collect();
     assert_eq!(
         (fits.len(), fits[0].current, fits[0].node == vm.node),
@@ -206,7 +206,7 @@ async fn groups_keep_vms_apart_and_together() {
     gone(&client, &project, vm.name.as_str()).await;
     assert_eq!(client.get_group(&project, &name("db")).await.unwrap().vms, 2);
     let again = create("db-9", "db").await.unwrap();
-    assert_eq!(again.node, Some(vm.node), "the node that was freed");
+    assert_eq!(again.node, Some(vm.node), "the new VM takes the freed node");
     assert_eq!(client.list_groups(&project).await.unwrap().items.len(), 2);
 }
 
@@ -245,7 +245,7 @@ async fn a_node_that_is_down_and_empty_is_forgotten_with_its_cordon() {
 
     let _again = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
     let request = VmCreate::new("db", "tiny");
-    let vm = until("it takes VMs", async || {
+    let vm = until("the node accepts VMs", async || {
         client.create_vm(&project, &request, None).await.ok()
     })
     .await;
@@ -257,8 +257,8 @@ async fn a_cordoned_node_gets_nothing_and_labels_lead_to_others() {
     let cluster = Cluster::start().await;
     let (server, client, project) = cluster.ready().await;
     let agents = nodes(&cluster, &server, &client, 2).await;
-    let change = async |node: &str, change: NodeUpdate| -> Node {
-        client.update_node(&name(node), &change).await.unwrap()
+    let change = async |node: &str, update: NodeUpdate| -> Node {
+        client.update_node(&name(node), &update).await.unwrap()
     };
     let cordon = |schedulable| NodeUpdate {
         schedulable: Some(schedulable),
@@ -301,9 +301,9 @@ async fn a_cordoned_node_gets_nothing_and_labels_lead_to_others() {
         ("node01", "it is cordoned"),
         ("node02", "it lacks the label tier=gold"),
     ];
-    assert_eq!(reasons, expected.map(|(node, why)| (node, why.to_owned())));
+    assert_eq!(reasons, expected.map(|(node, reason)| (node, reason.to_owned())));
 
-    // What people have set outlives the agent's connection.
+    // Cordons and labels that an administrator has set survive a restart of the agent.
     agents[0].die().await;
     let _again = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
     until("the node registers again", async || {
@@ -326,6 +326,6 @@ async fn a_cordoned_node_gets_nothing_and_labels_lead_to_others() {
         labels: BTreeMap::from([("Bad Key".to_owned(), Some("x".to_owned()))]),
         ..NodeUpdate::default()
     };
-    let bad = client.update_node(&name("node01"), &bad).await.unwrap_err();
-    assert_eq!(bad.kind(), Some(ErrorKind::InvalidArgument));
+    let error = client.update_node(&name("node01"), &bad).await.unwrap_err();
+    assert_eq!(error.kind(), Some(ErrorKind::InvalidArgument));
 }

@@ -1,4 +1,4 @@
-//! CPU models, machine types and QEMU versions decide where a VM may run.
+//! Tests that CPU models, machine types and QEMU versions restrict where a VM may run.
 
 use plasmavmc_client::agent::{HostFeature, HostInfo, RunningPlatform, VmSpec};
 use plasmavmc_client::settings::VmConfig;
@@ -10,7 +10,7 @@ use crate::harness::{Cluster, name, until};
 use crate::lifecycle::settled;
 use crate::migration::{ended, nodes};
 
-/// The simulated agent takes its host from these two pseudo-features.
+/// The pseudo-features `old_host` and `new_host` select the host that a simulated agent reports.
 const OLD: Size = Size {
     features: &["migration", "disk_mirror", "vm_update", "old_host"],
     ..SMALL
@@ -20,6 +20,7 @@ const NEW: Size = Size {
     ..SMALL
 };
 
+/// Returns the host that an agent with `features` reports, or `None` if it has neither pseudo-feature.
 pub(crate) fn host(features: &[String]) -> Option<HostInfo> {
     let (version, machine_types, models, flags) =
         features.iter().find_map(|feature| match feature.as_str() {
@@ -48,6 +49,7 @@ pub(crate) fn host(features: &[String]) -> Option<HostInfo> {
     })
 }
 
+/// Returns the platform that a running guest with `spec` reports on that host.
 pub(crate) fn running(features: &[String], spec: &VmSpec) -> Option<RunningPlatform> {
     let mut host = host(features)?;
     let settings = spec.settings().unwrap();
@@ -94,7 +96,7 @@ async fn a_vm_keeps_its_machine_type_and_goes_only_where_it_can_run() {
         (false, "no such device")
     );
 
-    // The newer node is told the machine type with which the VM first ran.
+    // The newer node receives the machine type with which the VM first ran.
     let web = name("web");
     let anywhere = VmMigrate::default();
     let begun = client.migrate_vm(&project, &web, &anywhere).await.unwrap();

@@ -1,4 +1,4 @@
-//! Images that belong to a project, publishing, and conversion through the API.
+//! API tests of project-owned images, publishing and format conversion.
 
 use std::process::Command;
 
@@ -15,7 +15,7 @@ fn image(text: &str) -> ImageName {
     text.parse().unwrap()
 }
 
-/// A disk of one sector that begins with `content`.
+/// Writes a one-sector disk that begins with `content`, and returns the request that imports it.
 fn disk(cluster: &Cluster, image_name: &str, content: &str) -> ImageImport {
     let mut bytes = content.as_bytes().to_vec();
     bytes.resize(510, 0);
@@ -30,7 +30,8 @@ fn disk(cluster: &Cluster, image_name: &str, content: &str) -> ImageImport {
     }
 }
 
-/// An operator of the project `default` and an administrator of the new project `other`.
+/// Returns clients for an operator of the project `default` and for an administrator of the new project
+/// `other`.
 fn tenants(cluster: &Cluster, server: &Server) -> (PlasmaClient, PlasmaClient) {
     let default = cluster.world.authorizer().project(&name("default")).unwrap().id;
     let other = cluster.world.project("other").unwrap();
@@ -43,6 +44,7 @@ fn tenants(cluster: &Cluster, server: &Server) -> (PlasmaClient, PlasmaClient) {
     )
 }
 
+/// Returns the names of the images that `project` sees. Private images have the suffix ` (own)`.
 async fn listed(client: &PlasmaClient, project: &str) -> Vec<String> {
     let images = client.list_project_images(&name(project)).await.unwrap().items;
     let mark = |public| if public { "" } else { " (own)" };
@@ -110,7 +112,8 @@ async fn a_private_image_is_out_of_reach_of_other_projects_until_it_is_published
                 serde_json::from_value(serde_json::json!({"name": "spy", "image": image})).unwrap();
             assert_fails(eve.create_volume(&other, &volume).await, "list images with");
         }
-        // These are the keys that a server from before private images reads.
+        // A server that predates private images reads these prefixes, so they must hold only the public
+        // image.
         for prefix in ["/plasmavmc/v1/images/", "/plasmavmc/v1/imagenames/"] {
             assert_eq!(cluster.store.list(prefix).await.unwrap().kvs.len(), 1, "{prefix}");
         }
@@ -160,14 +163,14 @@ async fn names_and_bytes_are_shared_without_interference() {
     let other = name("other");
     let tiny = image("tiny");
     let upload = disk(&cluster, "tiny", "ours");
-    // One idempotency key in two projects is two requests.
+    // Idempotency keys are scoped to a project, so these are two separate requests.
     let first = olga.with_idempotency_key("k");
-    let second = eve.with_idempotency_key("k");
+    let eve_with_key = eve.with_idempotency_key("k");
     let own = first
         .import_project_image(&default, &upload, |_, _| {})
         .await
         .unwrap();
-    let theirs = second
+    let theirs = eve_with_key
         .import_project_image(&other, &upload, |_, _| {})
         .await
         .unwrap();
@@ -188,7 +191,10 @@ async fn names_and_bytes_are_shared_without_interference() {
     config.max_project_image_bytes = 1000;
     let second = cluster.server_with("vmc-2", config).await;
     let file = |server: &str| cluster.folder_of(server).join("images").join(&own.sha256);
-    until("a copy", async || file("vmc-2").exists().then_some(())).await;
+    until("the image is replicated", async || {
+        file("vmc-2").exists().then_some(())
+    })
+    .await;
     let limited = cluster.client(&second, &cluster.user("ada", Role::Admin, Node::Root));
     assert_eq!(
         limited
@@ -249,7 +255,7 @@ async fn the_server_unpacks_and_converts_on_both_routes() {
         imported
     );
 
-    // Older clients declare as raw whatever is not qcow2.
+    // Older clients declare every format other than qcow2 as raw.
     upload.format = Some(ImageFormat::Raw);
     let public = client.import_public_image(&upload, |_, _| {}).await.unwrap();
     assert_eq!(

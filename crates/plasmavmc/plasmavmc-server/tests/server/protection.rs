@@ -1,4 +1,4 @@
-//! What keeps a resource from being deleted: its protection, or its users.
+//! Tests that a resource is not deleted while it has deletion protection or is in use.
 
 use serde_json::json;
 

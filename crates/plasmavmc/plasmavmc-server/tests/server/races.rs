@@ -1,4 +1,4 @@
-//! Several servers decide at once; the store is the judge.
+//! Tests of concurrent requests on several servers, whose conflicts are resolved by the store's transactions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,12 +12,13 @@ use crate::harness::{Cluster, Server, name, until};
 
 pub(crate) const SERVERS: usize = 3;
 
-/// Three servers of one cluster, each with a client of root's.
+/// Three servers of one cluster, each with a client that is signed in as `root`.
 pub(crate) struct Three {
     pub(crate) servers: Vec<Server>,
     pub(crate) clients: Vec<PlasmaClient>,
 }
 
+/// Starts the servers, and creates the project `default` and the image `tiny`.
 pub(crate) async fn three(cluster: &Cluster) -> Three {
     cluster.world.project("default").unwrap();
     let token = cluster.admin_token();
@@ -33,7 +34,8 @@ pub(crate) async fn three(cluster: &Cluster) -> Three {
     Three { servers, clients }
 }
 
-/// Creates VMs through all servers at once: those that were placed, and the kinds of the refusals.
+/// Creates VMs concurrently through all servers. Returns the VMs that were placed and the error kinds of the
+/// other requests.
 async fn create_all(clients: &[PlasmaClient], names: &[String]) -> (Vec<Vm>, Vec<ErrorKind>) {
     let project = name("default");
     let creations = names.iter().enumerate().map(|(index, vm)| {
@@ -84,7 +86,7 @@ async fn three_servers_fill_the_nodes_exactly() {
         vec![ErrorKind::ResourceExhausted; ASKED - NODES * PER_NODE]
     );
     let addresses: BTreeSet<_> = placed.iter().map(|vm| vm.address.unwrap()).collect();
-    assert_eq!(addresses.len(), placed.len(), "an address was given twice");
+    assert_eq!(addresses.len(), placed.len(), "an address was assigned twice");
 
     let nodes = clients[1].list_nodes().await.unwrap().items;
     let mut by_node: BTreeMap<String, u64> = BTreeMap::new();
@@ -139,7 +141,8 @@ async fn a_small_network_is_used_to_its_last_address() {
     cluster.world.project("default").unwrap();
     let token = cluster.user("root", Role::Admin, Node::Root);
     let mut config = Cluster::config();
-    // Twelve: sixteen less the network's own, the gateway's, and those that end in 0 and 255.
+    // Thirteen of the sixteen addresses are usable: all but the network's, the gateway's and the one that
+    // ends in 255.
     config.routed_network = "10.77.9.240/28".parse().unwrap();
     let server = cluster.server_with("vmc-1", config).await;
     let client = cluster.client(&server, &token);
@@ -177,7 +180,7 @@ async fn a_burst_shares_transactions_and_is_still_spread_and_idempotent() {
         (client.list_nodes().await.unwrap().items.len() == NODES).then_some(())
     })
     .await;
-    // Each request twice, as after a broken connection.
+    // Send each request twice, as a client would after a broken connection.
     let requests =
         (0..2 * VMS).map(|number| crate::fill::create(&client, &project, format!("vm-{}", number / 2)));
     let created = futures::future::try_join_all(requests).await.unwrap();

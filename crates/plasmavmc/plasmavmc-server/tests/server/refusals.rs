@@ -1,4 +1,5 @@
-//! Calls and reports that fail exactly one check. Each stands beside the same one that passes it.
+//! Tests of calls and reports that fail exactly one check. Each is paired with an otherwise identical one
+//! that passes.
 
 use std::collections::BTreeMap;
 
@@ -41,7 +42,7 @@ fn body<T: DeserializeOwned>(value: Value) -> T {
     serde_json::from_value(value).unwrap()
 }
 
-/// Makes every call of the hub with an empty request. Returns the calls that did not refuse the caller.
+/// Invokes every hub RPC with an empty request. Returns those that did not fail with `PermissionDenied`.
 async fn admitted_calls(hub: Channel) -> Vec<&'static str> {
     let mut agents = AgentHubClient::new(hub.clone());
     let mut disks = NodeDisksClient::new(hub.clone());
@@ -126,7 +127,8 @@ fn hello_of(node: &str) -> Hello {
     }
 }
 
-/// Reports VMs that are not assigned to `node02`. It is told to delete only those that were taken away from it.
+/// Reports VMs that are not assigned to `node02`, and checks that the hub orders the deletion of only those
+/// that were evicted from it in the reported epoch or later.
 async fn check_leftovers(cluster: &Cluster, hub: Channel) {
     let mut reports = vec![agent_message::Kind::Hello(hello_of("node02"))];
     let mut expected = BTreeMap::new();
@@ -170,7 +172,8 @@ async fn check_leftovers(cluster: &Cluster, hub: Channel) {
     assert_eq!(orders, expected);
 }
 
-/// The store must have an image.
+/// Checks that an image file is deleted only if no image record refers to it. The store must contain an
+/// image.
 async fn check_image_bytes_are_kept(cluster: &Cluster, store: &Store) {
     let limits = Cluster::config().image_limits();
     let files = ImageFiles::open(&cluster.folder_of("images"), limits)
@@ -184,7 +187,7 @@ async fn check_image_bytes_are_kept(cluster: &Cluster, store: &Store) {
     }
 }
 
-/// Opens sessions of `node01`, of which only the one with a complete hello is welcomed.
+/// Opens sessions as `node01`, and checks that the hub accepts only the one with a valid registration.
 async fn check_hellos(hub: Channel) {
     type Change = fn(&mut Hello);
     let changes: [(Change, &str); 6] = [
@@ -234,7 +237,8 @@ async fn only_the_operators_certificate_follows_a_cluster_restore_without_a_perm
     }
 }
 
-/// The target of a migration has an assignment too, so it passes the first check.
+/// The target of a migration also has an assignment for the VM, so checking the assignment alone is not
+/// enough.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_a_vms_own_node_reports_on_its_snapshots_and_storage_and_gets_its_token() {
     let cluster = Cluster::start().await;
@@ -310,7 +314,7 @@ async fn only_a_vms_own_node_reports_on_its_snapshots_and_storage_and_gets_its_t
         assert_eq!(has_failed, is_accepted, "{node}");
     }
 
-    // An accepted request for a token gets as far as Aegis, whose port is closed.
+    // An authorized token request fails with `Unavailable`, because Aegis's port is closed.
     cluster.world.project("other").unwrap();
     let mut config = Cluster::config();
     config.aegis_url = format!("https://127.0.0.1:{}", test_env::keep_port().unwrap());

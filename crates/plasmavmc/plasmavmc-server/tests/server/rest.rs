@@ -1,4 +1,5 @@
-//! A cluster of one node that is driven by requests in text: `STATUS METHOD PATH [JSON]`, with a path below the project.
+//! A single-node cluster that tests drive with one-line requests of the form `STATUS METHOD PATH [JSON]`.
+//! `STATUS` is the expected status, and a relative `PATH` is resolved under the project `default`.
 
 use iam_client::{Node, Role};
 use serde_json::{Value, json};
@@ -15,7 +16,7 @@ pub(crate) struct Rest {
     url: String,
 }
 
-/// The expected status, and the request as a dry run takes it.
+/// Parses a request line into its expected status and the request, in the JSON format of a dry run.
 pub(crate) fn parse(line: &str) -> (u16, Value) {
     let words: Vec<_> = line.trim().splitn(4, ' ').collect();
     let prefix = if words[2].starts_with('/') {
@@ -75,7 +76,8 @@ impl Rest {
         .await;
     }
 
-    /// The body, as an error if the status is another.
+    /// Sends one request line and returns the response body. If the status is not the expected one, returns
+    /// the actual status and the body as the error.
     pub(crate) async fn send(&self, line: &str) -> Result<Value, Value> {
         let (status, request) = parse(line);
         let url = format!("{}{}", self.url, request["path"].as_str().unwrap());
@@ -95,7 +97,8 @@ impl Rest {
         }
     }
 
-    /// Sends each line and waits for its operation. Returns the last body.
+    /// Sends each line, checks its status, and waits for its operation to finish. Returns the last response
+    /// body.
     pub(crate) async fn run(&self, lines: &str) -> Value {
         let mut body = Value::Null;
         for line in lines.lines() {
@@ -106,7 +109,7 @@ impl Rest {
                     self.send(&operation)
                         .await
                         .ok()
-                        .filter(|found| found["state"] == "done")
+                        .filter(|response| response["state"] == "done")
                 })
                 .await;
             }

@@ -1,4 +1,5 @@
-//! Servers die in the middle, records disagree: everything converges and nothing leaks.
+//! Tests that state converges and nothing leaks when servers are killed mid-request or records are
+//! inconsistent.
 
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use crate::agent::{SMALL, SimAgent, Size};
 use crate::harness::{Cluster, Server, name, until};
 use crate::lifecycle::settled;
 
-/// Repeats a creation with its idempotency key through whichever server answers.
+/// Retries a creation with the same idempotency key, rotating through the servers until one responds.
 async fn create(clients: &[PlasmaClient], vm: &str) -> Vm {
     let project = name("default");
     let request = VmCreate::new(vm, "tiny");
@@ -112,7 +113,8 @@ async fn the_reconciler_repairs_what_disagrees() {
     let vm = settled(&client, &project, "web").await;
     let whole = cluster.keys_of_vms().await;
 
-    // An assignment is lost, a dead VM has left records of each kind behind.
+    // Write one stale record of each kind for a VM that no longer exists, and delete the live VM's
+    // assignment.
     let dead = "0190d0c0-0000-7000-8000-000000000001";
     let claim = serde_json::json!({"version": 1, "project_id": vm.project_id, "vm": dead}).to_string();
     let assign = serde_json::json!({"version": 1, "project_id": vm.project_id, "epoch": 1, "generation": 1});
@@ -145,9 +147,10 @@ async fn the_reconciler_repairs_what_disagrees() {
         .delete(format!("/plasmavmc/v1/assign/node01/{}", vm.id))
         .await
         .unwrap();
-    until("the leftovers go and the assignment comes back", async || {
-        (cluster.keys_of_vms().await == whole).then_some(())
-    })
+    until(
+        "the stale records are deleted and the assignment is restored",
+        async || (cluster.keys_of_vms().await == whole).then_some(()),
+    )
     .await;
     until("the dead VM's claim is released", async || {
         (client.list_nodes().await.unwrap().items[0].vms == 1).then_some(())

@@ -1,4 +1,4 @@
-//! The store goes back to a backup while the nodes keep what they have.
+//! Tests of restoring the store from a backup while the nodes keep their newer VMs and volumes.
 
 use std::collections::BTreeSet;
 
@@ -35,7 +35,8 @@ const NODE: Size = Size {
 };
 const CLUSTER_KEY: &str = "/plasmavmc/v1/cluster/info";
 
-/// Makes the records look like those of another Chainfire cluster.
+/// Makes the records look as if they had been written by another Chainfire cluster, which is how the server
+/// detects a restore.
 pub(crate) async fn mark_as_restored(cluster: &Cluster) {
     let other = r#"{"version": 1, "chainfire": 1, "restored": false, "unheard": []}"#;
     cluster.store.put(CLUSTER_KEY, other).await.unwrap();
@@ -62,6 +63,7 @@ impl World {
         (world, agent)
     }
 
+    /// Starts an agent and waits until it has received its first full sync.
     async fn agent(&self, node: &str) -> SimAgent {
         let agent = SimAgent::start(&self.cluster, node, vec![self.server.endpoint()], NODE).await;
         until("the agent is connected", async || {
@@ -77,6 +79,7 @@ impl World {
         agent
     }
 
+    /// Returns a copy of all records except for the election and the servers' registrations.
     async fn backup(&self) -> Vec<KeyValue> {
         let all = self.cluster.store.list("/plasmavmc/").await.unwrap().kvs;
         let of_servers = |kv: &KeyValue| {
@@ -87,7 +90,9 @@ impl World {
         all.into_iter().filter(|kv| !of_servers(kv)).collect()
     }
 
-    /// Puts a backup back as one of another Chainfire cluster; or, `old`, as one of a release that did not note its cluster.
+    /// Replaces the store's contents with `backup` and restarts the server. The backup appears to come from
+    /// another Chainfire cluster or, if `is_legacy` is set, from a release that did not record its cluster
+    /// id.
     async fn restore(self, backup: &[KeyValue], old: bool) -> World {
         let cluster = self.cluster;
         let mut config = Cluster::config();
@@ -109,7 +114,8 @@ impl World {
         }
     }
 
-    /// Reports as an agent does; returns the VMs that it is told to stop.
+    /// Reports a node's VMs and volumes as an agent does. Returns the ids of the VMs that the hub orders it
+    /// to stop.
     async fn report(&self, node: &str, vms: &[Assignment], volumes: &[HeldVolume]) -> Vec<String> {
         let identity = self.cluster.identity(&format!("node/{node}"));
         let hub = channel(
@@ -135,12 +141,12 @@ impl World {
         reply.stop
     }
 
-    /// What `n1` is told to purge when it reports an empty trash.
+    /// Returns the purge orders that `n1` receives when it reports an empty trash.
     async fn purge_orders(&self) -> Vec<Purge> {
         self.sync_trash("n1", &[]).await
     }
 
-    /// Reports the entries of a node's trash, and returns what it is told to purge.
+    /// Reports the entries of a node's trash, and returns the purge orders that the node receives.
     async fn sync_trash(&self, node: &str, entries: &[&str]) -> Vec<Purge> {
         let identity = self.cluster.identity(&format!("node/{node}"));
         let hub = channel(
@@ -167,9 +173,12 @@ impl World {
         Some(serde_json::from_slice(&found.value).unwrap())
     }
 
-    /// The trash entry to which a node is told to move its copy of a VM.
+    /// Returns the name of the trash entry to which a node must move its superseded copy of a VM.
     async fn superseded_entry(&self, node: &str, vm: &Vm) -> String {
-        let eviction = self.eviction(node, vm).await.expect("the copy is ignored");
+        let eviction = self
+            .eviction(node, vm)
+            .await
+            .expect("the superseded copy has no eviction record");
         let item = eviction["trash_item"].as_str().unwrap();
         format!("{item}.{}.superseded", vm.id)
     }
@@ -202,6 +211,7 @@ impl World {
         self.client.create_network(project, &request).await.unwrap();
     }
 
+    /// Creates a local volume and returns it as `n1` would report it.
     async fn volume(&self, volume: &str) -> HeldVolume {
         let request = wanted(volume, "local", 8);
         self.client.create_volume(&self.project, &request).await.unwrap();
@@ -216,7 +226,8 @@ impl World {
         }
     }
 
-    /// Returns once the reconciler has gone over the claims as they are now.
+    /// Waits until the reconciler has swept the current claims, by twice planting a stale claim and waiting
+    /// for its removal.
     async fn swept(&self) {
         const BAIT: &str = "/plasmavmc/v1/addresses/192.0.2.1";
         let nil = uuid::Uuid::nil();
@@ -232,12 +243,12 @@ impl World {
                     .is_none()
                     .then_some(())
             };
-            until("a sweep", gone).await;
+            until("the sweep removes the stale claim", gone).await;
         }
     }
 }
 
-/// Ends an agent and returns its journal.
+/// Disconnects an agent and returns the assignments in its journal.
 async fn power_off(agent: SimAgent) -> Vec<Assignment> {
     agent.hang_up().await;
     agent.guests().into_iter().map(|guest| guest.assignment).collect()
@@ -289,7 +300,7 @@ async fn newer_vms_and_volumes_hold_their_claims_until_they_are_adopted_or_delet
     assert_eq!(
         client.get_node(&name("n1")).await.unwrap(),
         before,
-        "capacity counts as used"
+        "the orphans' capacity counts as used"
     );
     let claim = format!("/plasmavmc/v1/addresses/{}", kept.address.unwrap());
     assert!(world.cluster.store.get(&claim).await.unwrap().is_some());
@@ -337,7 +348,7 @@ async fn newer_vms_and_volumes_hold_their_claims_until_they_are_adopted_or_delet
     spec.name = "web".to_owned();
     spec.hostname = "web".to_owned();
     now.generation -= 1;
-    assert_eq!(now, then, "the node sees nothing change but the name");
+    assert_eq!(now, then, "only the name changes for the node");
 
     let loose = into(Some("default"), Some("found"));
     client.adopt_orphan(&volumes[1].volume_id, &loose).await.unwrap();
@@ -418,7 +429,8 @@ async fn an_orphan_whose_address_was_given_away_is_stopped_and_gets_another() {
     let address = world.vm(&project, "new", None).await.address.unwrap();
     let spec = journal[0].spec.as_mut().unwrap();
     spec.nic.as_mut().unwrap().address = address.to_string();
-    // Its project, too, is newer than the backup; today's `default` only has the same name.
+    // The orphan's project is also newer than the backup. The restored `default` has the same name but a
+    // different id.
     spec.security_groups = vec![format!("{}/web", uuid::Uuid::now_v7())];
     assert_eq!(
         world.report("n1", &journal, &[]).await,
@@ -442,7 +454,7 @@ async fn an_orphan_whose_address_was_given_away_is_stopped_and_gets_another() {
         "{adopted:?}"
     );
     let vm = world.client.get_vm(&project, &name("late")).await.unwrap();
-    assert!(vm.address.is_some_and(|own| own != address));
+    assert!(vm.address.is_some_and(|new_address| new_address != address));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -453,7 +465,9 @@ async fn records_catch_up_with_the_epochs_that_nodes_have_seen() {
     let mut volume = world.volume("data").await;
     let backup = world.backup().await;
     let mut journal = power_off(agent).await;
-    (journal[0].epoch, journal[0].generation, journal[0].resets) = (4, 9, 2);
+    journal[0].epoch = 4;
+    journal[0].generation = 9;
+    journal[0].resets = 2;
     volume.epoch = 7;
     volume.size_bytes = 16 << 20;
 
@@ -496,13 +510,16 @@ async fn a_late_copy_in_a_reused_epoch_goes_to_the_trash() {
     journal[0].epoch += 1;
 
     let world = world.restore(&backup, false).await;
-    // The record reaches this epoch on n3, as by a failover, before the others report their copies. n1 is then
-    // already evicted, in the epoch of the backup.
+    // The record moves to n3 in this epoch, as in a failover, before the other nodes report their copies. By
+    // then n1 has already been evicted, in the epoch of the backup.
     for node in ["n3", "n2", "n1", "n3"] {
         world.report(node, &journal, &[]).await;
     }
     for node in ["n1", "n2"] {
-        let eviction = world.eviction(node, &vm).await.expect("the late copy is ignored");
+        let eviction = world
+            .eviction(node, &vm)
+            .await
+            .expect("the late copy has no eviction record");
         assert!(
             eviction["trash_item"].is_string() && eviction["epoch"] == 2,
             "{node}: {eviction}"
@@ -519,7 +536,7 @@ async fn a_late_copy_joins_no_purged_item_and_no_item_of_another_node() {
     let client = world.client.clone();
     let project = world.project.clone();
     let vm = world.vm(&project, "web", None).await;
-    // A purged item waits only for a registered node.
+    // Register n2, because a purged item is kept pending only for registered nodes.
     power_off(world.agent("n2").await).await;
     let backup = world.backup().await;
     let old = power_off(agent).await;
@@ -540,7 +557,7 @@ async fn a_late_copy_joins_no_purged_item_and_no_item_of_another_node() {
         let orders = world.sync_trash(node, &[&entry]).await;
         assert!(
             orders.iter().all(|order| order.entry != entry),
-            "{node} is told to purge its newer copy"
+            "{node} is ordered to purge its newer copy"
         );
     }
     let items = client.list_trash(&project).await.unwrap();

@@ -1,7 +1,7 @@
-//! Many agents, many VMs, and servers that are killed all the time.
+//! Scale test with many agents and VMs, during which servers are killed repeatedly.
 //!
-//! The agents are simulated and speak the real protocol, the store is a real Chainfire member. By default a small fraction of the size;
-//! `./test --full` takes 1000 agents and 20 000 VMs.
+//! The agents are simulated and speak the real protocol. The store is a real Chainfire member. The default
+//! run is scaled down; `./test --full` uses 1000 agents and 20 000 VMs.
 
 use std::time::{Duration, Instant};
 
@@ -14,20 +14,17 @@ use crate::fill::create;
 use crate::harness::{Cluster, Server, name};
 use crate::races::SERVERS;
 
-/// VMs asked for at once.
 const AT_ONCE: usize = 100;
-/// Projects that they are in.
+/// Number of projects over which the VMs are spread.
 const PROJECTS: usize = 40;
-/// Agents that come at once.
 const COMING: usize = 32;
 
 struct Scale {
     agents: usize,
     vms: usize,
-    /// Time between two kills.
     kill_every: Duration,
     sweep_s: u64,
-    /// Longest wait for everything to run.
+    /// Time limit for all nodes to register and all VMs to run.
     patience: Duration,
 }
 
@@ -98,7 +95,7 @@ async fn many_agents_converge_while_servers_are_killed() {
         clients[0].list_nodes().await.unwrap().items.len() >= scale.agents
     })
     .await;
-    eprintln!("{} agents are there after {:.1?}", scale.agents, begin.elapsed());
+    eprintln!("{} agents registered after {:.1?}", scale.agents, begin.elapsed());
 
     let started = Instant::now();
     let running = async {
@@ -119,12 +116,12 @@ async fn many_agents_converge_while_servers_are_killed() {
         let placed_in = started.elapsed();
         let all = took.len();
         eprintln!(
-            "{all} VMs placed in {placed_in:.1?}, {:.0} a second with {AT_ONCE} at once; an answer took p50 {:.0?}, p99 {:.0?}",
+            "{all} VMs placed in {placed_in:.1?}, {:.0} a second with {AT_ONCE} at once; a response took p50 {:.0?}, p99 {:.0?}",
             all as f64 / placed_in.as_secs_f64(),
             took[all / 2],
             took[all * 99 / 100]
         );
-        // Guests are counted where they run; asking for all of them again and again would be a load of its own.
+        // Count the guests on the agents, because polling the API for all VMs would add load of its own.
         wait::until_async("all guests run", remaining(), async || {
             agents.iter().map(|agent| agent.guests().len()).sum::<usize>() >= all
         })
@@ -140,7 +137,8 @@ async fn many_agents_converge_while_servers_are_killed() {
         running.await;
         drop(over);
     };
-    // A server that was killed is replaced in any case: its clients go on asking it.
+    // The loop ends only between kills, so every killed server is replaced. Its clients keep sending requests
+    // to that address.
     let killing = async {
         while tokio::time::timeout(scale.kill_every, &mut is_over)
             .await
@@ -153,7 +151,7 @@ async fn many_agents_converge_while_servers_are_killed() {
         }
     };
     tokio::join!(running, killing);
-    // One more, so that what the last ones have not heard is said again.
+    // Kill one more server, so that agents resend the reports that the previous ones missed.
     let last = servers.remove(0);
     servers.push(cluster.replace(last, "vmc-last", config.clone()).await);
     let healed = Instant::now();

@@ -1,4 +1,5 @@
-//! Security groups: what nodes are told of them, what is refused, and that no VM is in a group that is not there.
+//! Tests of security groups: their distribution to nodes, request validation, and the race between deleting a
+//! group and creating a VM in it.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +11,7 @@ use plasmavmc_client::types::{
 use crate::agent::{GUARDS, SMALL, SimAgent};
 use crate::harness::{Cluster, name, until};
 
-/// `ingress tcp:80 web`
+/// Parses a rule of the form `DIRECTION TRAFFIC PEER`, such as `ingress tcp:80 web`.
 fn rule(text: &str) -> SecurityRule {
     let [direction, traffic, peer] = text.split(' ').collect::<Vec<_>>()[..] else {
         panic!("{text}");
@@ -30,7 +31,8 @@ fn group(name: &str, rules: &[&str]) -> SecurityGroupCreate {
     }
 }
 
-/// What a node knows, for people: `PROJECT/GROUP: who begins -> ports; members`.
+/// Formats the security groups that a node has received, one on each line, as `GROUP: INGRESS RULES;
+/// MEMBERS`.
 fn known(agent: &SimAgent, vms: &[&Vm]) -> String {
     let memory = agent.memory.lock().unwrap();
     let mut text = String::new();
@@ -59,7 +61,7 @@ fn known(agent: &SimAgent, vms: &[&Vm]) -> String {
 
 async fn knows(agent: &SimAgent, vms: &[&Vm], wanted: &str) {
     let mut seen = String::new();
-    let what = format!("{} knows\n{wanted}", agent.node);
+    let what = format!("the firewall of {} is\n{wanted}", agent.node);
     let waiting = until(&what, async || {
         seen = known(agent, vms);
         (seen == wanted).then_some(())
@@ -88,7 +90,7 @@ async fn nodes_know_what_matters_to_their_vms() {
         (client.list_nodes().await.unwrap().items.len() == 2).then_some(())
     })
     .await;
-    // Whoever is in no group is in the default one, which is the project's own.
+    // A VM that names no group joins the `default` group of its own project.
     let ann = vm(&client, "default", &one, "ann", &[]).await;
     let bob = vm(&client, "default", &two, "bob", &[]).await;
     let eve = vm(&client, "other", &two, "eve", &[]).await;
@@ -104,7 +106,7 @@ async fn nodes_know_what_matters_to_their_vms() {
     }
     knows(&two, &all, &both.concat()).await;
 
-    // Members of groups that a rule names are known where the rule counts, wherever they run.
+    // A node that enforces a rule receives the members of the group that the rule names, wherever they run.
     client
         .create_security_group(&project, &group("web", &["ingress tcp:80 anyone"]))
         .await
@@ -125,7 +127,7 @@ async fn nodes_know_what_matters_to_their_vms() {
     let all = [&ann, &web];
     knows(&one, &all, "db: web tcp5432; ann\nweb:  tcp80; web-1\n").await;
 
-    // What changes while an agent is away it knows when it is back.
+    // An agent that reconnects receives the changes made while it was disconnected.
     one.hang_up().await;
     let change = SecurityRulesChange {
         add: vec![rule("ingress icmp 192.0.2.0/24")],
@@ -168,7 +170,7 @@ async fn what_cannot_be_is_refused_and_says_why() {
         let refused = client.create_security_group(&project, &wrong).await.unwrap_err();
         texts.push(refused.to_string());
     }
-    // The node has an agent of before there were security groups.
+    // The node's agent predates security groups.
     let bob = vm(&client, "default", &old, "bob", &[]).await;
     let mut request = VmCreate::new("ann", "tiny");
     for wanted in ["ghost", "a b", "default"] {
@@ -224,7 +226,8 @@ async fn what_cannot_be_is_refused_and_says_why() {
     "#]].assert_eq(&(texts.join("\n") + "\n"));
 }
 
-/// Creations into a group and its deletion at the same time: whoever comes first wins, and no VM is in a group that is gone.
+/// Races the creation of a VM in a group against the deletion of that group. Exactly one must succeed, so
+/// that no VM is left in a deleted group.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_vm_is_in_a_group_that_is_gone() {
     let cluster = Cluster::start().await;

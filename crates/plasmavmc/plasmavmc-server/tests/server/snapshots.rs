@@ -1,4 +1,4 @@
-//! Snapshots, rollbacks and clones at the real router and store, with a simulated agent.
+//! Tests of snapshots, rollbacks and clones against the real router and store, with a simulated agent.
 
 use hearth_types::{ErrorKind, Name};
 use plasmavmc_client::agent::{
@@ -19,7 +19,8 @@ const CAPABLE: Size = Size {
     ..KEEPS
 };
 
-/// What the simulated agent reports. It fails a snapshot named `fails`, loses `lost`, and never finishes `slow` or a clone named so.
+/// Builds the simulated agent's snapshot report. Names select the outcome: the snapshot `fails` fails, `lost`
+/// is lost after it was taken, and a snapshot or clone named `slow` never finishes.
 pub(crate) fn report(assignment: &Assignment) -> Option<SnapshotReport> {
     let plan = assignment.snapshots.as_ref()?;
     let seen = |spec: &SnapshotSpec| {
@@ -51,7 +52,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// A running VM `web`.
+    /// Creates the VM `web` and waits until it runs.
     async fn new(client: PlasmaClient, project: Name) -> Self {
         let request = VmCreate::new("web", "tiny");
         until("the VM is placed", async || {
@@ -90,6 +91,7 @@ impl Fixture {
         .await
     }
 
+    /// Requests a snapshot and waits until its operation ends.
     async fn take(&self, snapshot: &str) -> Operation {
         self.ended(self.create(snapshot).await.unwrap().operation).await
     }

@@ -1,4 +1,5 @@
-//! A node is lost: what may go elsewhere does, once that is proved, and nothing else is touched.
+//! Failover tests. Once a lost node has been fenced, its HA VMs restart on other nodes, and its other VMs are
+//! left untouched.
 
 use std::time::{Duration, Instant};
 
@@ -11,10 +12,12 @@ use crate::agent::{SMALL, SimAgent, Size};
 use crate::harness::{Cluster, PATIENCE, Server, name, until};
 use crate::lifecycle::settled;
 
-/// A steady store for 20 s, the margin, a loaded machine.
+/// Timeout for a failover. It covers the 20 s for which the store must be stable, the safety margin, and a
+/// loaded host.
 const TAKES: Duration = Duration::from_secs(90);
 
-/// As a guard does; its lease.
+/// Writes the record and lease key that the node's guard (its fencing agent) would write. Returns the lease
+/// id.
 pub(crate) async fn guard(cluster: &Cluster, node: &str) -> i64 {
     let record = GuardRecord {
         version: 1,
@@ -34,6 +37,7 @@ pub(crate) async fn guard(cluster: &Cluster, node: &str) -> i64 {
     lease
 }
 
+/// Creates a VM and waits until it runs. Only a VM without `ha` is pinned to `node`.
 async fn create(client: &PlasmaClient, vm: &str, node: &str, ha: bool) -> Vm {
     let mut request = VmCreate::new(vm, "tiny");
     request.ha = ha;
@@ -51,6 +55,7 @@ fn rack(node: &str) -> hearth_types::Labels {
     hearth_types::Labels::try_from(labels).unwrap()
 }
 
+/// Returns the explanation of why the VM is not being restarted on another node.
 async fn why_not(client: &PlasmaClient, vm: &str) -> String {
     let explanation = client.explain_vm(&name("default"), &name(vm)).await.unwrap();
     explanation.restart_elsewhere.unwrap()
@@ -62,16 +67,16 @@ async fn fenced(cluster: &Cluster, node: &str) -> bool {
     record.is_some_and(|record| record.fenced_at_ms.is_some())
 }
 
-/// Waits as long as a take-over may take.
+/// Waits until the VM runs on a different node than in `before`.
 async fn is_elsewhere(client: &PlasmaClient, before: &Vm) -> Vm {
     let begin = Instant::now();
-    let vm = wait::until_async("the VM runs elsewhere", TAKES, async || {
+    let vm = wait::until_async("the VM runs on another node", TAKES, async || {
         let vm = client.get_vm(&name("default"), &before.name).await.unwrap();
         let has_moved = vm.node != before.node && vm.state == VmState::Running;
         wait::require(has_moved, || format!("{vm:?}")).map(|()| vm)
     })
     .await;
-    println!("elsewhere after {:.1} s", begin.elapsed().as_secs_f64());
+    println!("failed over after {:.1} s", begin.elapsed().as_secs_f64());
     vm
 }
 
@@ -111,7 +116,7 @@ async fn guests_of_a_lost_node_are_restarted_elsewhere_and_its_own_are_left_alon
     assert!(why_not(&client, "web").await.contains("holds its lease"));
     let agent = agents.iter().find(|agent| agent.node == lost).unwrap();
 
-    // An agent that is gone under a guard that is there is no lost node.
+    // A node whose agent has died is not lost as long as its guard holds the lease.
     agent.die().await;
     assert!(why_not(&client, "web").await.contains("holds its lease"));
     cluster.store.lease_revoke(leases[&lost]).await.unwrap();
@@ -134,14 +139,14 @@ async fn guests_of_a_lost_node_are_restarted_elsewhere_and_its_own_are_left_alon
     };
     assert_eq!((of(&lost), of(there.node.as_deref().unwrap())), (1, 1));
 
-    // It comes back, and finds the old incarnation: that is removed, and the other guest is as it was.
+    // When the node returns, its stale copy of the HA VM is removed, and the local guest is unaffected.
     let hubs = vec![server.endpoint()];
     let upgraded = Size {
         features: &["trash"],
         ..SMALL
     };
     let back = SimAgent::start_with(&cluster, &lost, hubs, upgraded, agent.memory.clone()).await;
-    until("the old incarnation is removed", async || {
+    until("the stale copy is removed", async || {
         let guests = back.guests();
         let ids: Vec<_> = guests
             .iter()
@@ -151,7 +156,7 @@ async fn guests_of_a_lost_node_are_restarted_elsewhere_and_its_own_are_left_alon
     })
     .await;
     assert_eq!(back.guests()[0].starts, 1, "the local guest was never stopped");
-    until("nothing is remembered of it", async || {
+    until("the eviction record is deleted", async || {
         cluster
             .store
             .list("/plasmavmc/v1/evicted/")
@@ -169,7 +174,7 @@ async fn guests_of_a_lost_node_are_restarted_elsewhere_and_its_own_are_left_alon
     );
 }
 
-/// With one node the leader does not poll the guards, so each step here has to wake it.
+/// With a single node the leader does not poll the guards, so each step of this test must wake it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_only_node_is_fenced_and_gets_its_guest_back_with_each_new_lease() {
     let cluster = Cluster::start().await;
@@ -187,7 +192,8 @@ async fn an_only_node_is_fenced_and_gets_its_guest_back_with_each_new_lease() {
         fenced(&cluster, "node01").await
     })
     .await;
-    // One deadline for all: the safety net alone would take half a minute for each.
+    // All rounds share one deadline. Without a wake-up, the leader's periodic fallback would take half a
+    // minute for each round and miss it.
     let deadline = Instant::now() + PATIENCE;
     for _ in 0..5 {
         guard(&cluster, "node01").await;

@@ -1,4 +1,4 @@
-//! Dual-stack networks and packet traces over REST.
+//! API tests of dual-stack networks and packet traces.
 
 use std::net::IpAddr;
 
@@ -95,7 +95,8 @@ async fn dual_stack_vms_are_traced_without_revealing_other_projects() {
     };
     vm(&client, &project, "db", Some("back"), &["db"]).await;
 
-    // Only the node that has IPv6 gets them, and it learns the groups' members in both families.
+    // Both VMs are placed on the node that supports IPv6, which receives the groups' members in both address
+    // families.
     let web6 = subnet.address_for(web).to_string();
     assert_eq!((old.guests().len(), new.guests().len()), (0, 2));
     let mut nics = new
@@ -103,7 +104,7 @@ async fn dual_stack_vms_are_traced_without_revealing_other_projects() {
         .into_iter()
         .map(|guest| guest.assignment.spec.unwrap().nic.unwrap());
     assert!(nics.any(|nic| nic.ipv6_address == web6));
-    until("the node knows the IPv6 member", async || {
+    until("the node receives the IPv6 member", async || {
         let memory = new.memory.lock().unwrap();
         memory
             .firewall
@@ -130,7 +131,7 @@ async fn dual_stack_vms_are_traced_without_revealing_other_projects() {
     );
     assert_eq!(trace("web/0", "db", "tcp:443").await.unwrap().verdict, "dropped");
 
-    // An address of another project and an unused one give the same answer.
+    // Tracing another project's address must give the same result as tracing an unused one.
     vm(&client, &project, "front", None, &[]).await;
     let theirs = vm(&client, &name("other"), "secret", None, &[]).await.to_string();
     let mut answers = Vec::new();

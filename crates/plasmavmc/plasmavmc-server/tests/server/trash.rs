@@ -1,4 +1,4 @@
-//! Who may use a trash item, and when it expires.
+//! Tests of access to trash items and of their expiry.
 
 use hearth_types::ErrorKind;
 use iam_client::{Node, Role};
@@ -28,7 +28,7 @@ async fn an_item_belongs_to_its_project_and_expires() {
         .unwrap();
     let vm = settled(&client, &project, "web").await;
     client.delete_vm(&project, &vm.name).await.unwrap();
-    let item = until("it is in the trash", async || {
+    let item = until("the VM is in the trash", async || {
         client.list_trash(&project).await.unwrap().pop()
     })
     .await;
@@ -63,7 +63,7 @@ async fn an_item_belongs_to_its_project_and_expires() {
     let mut config = Cluster::config();
     config.trash_retention_s = 1;
     let _server = cluster.replace(server, "second", config).await;
-    until("it has expired", async || {
+    until("the trash item expires", async || {
         client.list_trash(&project).await.ok()?.is_empty().then_some(())
     })
     .await;

@@ -1,4 +1,4 @@
-//! Changing a VM, and moving a stopped one.
+//! Tests of updating a VM and of migrating a stopped VM.
 
 use hearth_types::{ErrorKind, Name};
 use plasmavmc_client::PlasmaClient;
@@ -64,7 +64,8 @@ impl Fixture {
         settled(&self.client, &self.project, &vm.name).await;
     }
 
-    /// The VM once its operation, which is of this kind, is done.
+    /// Waits for the VM's operation, asserts that it is of `kind` and has succeeded, and returns the updated
+    /// VM.
     async fn done(&self, begun: &plasmavmc_client::types::Vm, kind: &str) -> VmDetails {
         let operation = ended(&self.client, &self.project, begun).await;
         assert_eq!(
@@ -86,6 +87,7 @@ impl Fixture {
         self.done(&begun.unwrap(), "update").await
     }
 
+    /// Asserts that updating `web` fails with the given error and leaves its generation unchanged.
     async fn refused(&self, fields: Value, kind: ErrorKind, words: &str) {
         let before = self.client.get_vm(&self.project, &name("web")).await.unwrap();
         let refused = self
@@ -101,7 +103,8 @@ impl Fixture {
         assert_eq!(after.generation, before.generation);
     }
 
-    /// The vCPUs and MiB that are charged; quota and node must agree.
+    /// Returns the vCPUs and MiB of memory that are charged, and asserts that the project's quota usage
+    /// equals the node's claims.
     async fn charged(&self) -> (u32, u64) {
         let quota = self.client.get_quota(&self.project).await.unwrap();
         let node = self.client.get_node(&name("node1")).await.unwrap();
@@ -154,7 +157,7 @@ async fn growth_is_charged_at_once_and_a_shrink_is_freed_by_the_reboot() {
     assert_eq!((f.charged().await, grown.disk_bytes), ((4, 512), 64 * MIB));
     assert_eq!(f.record_version().await, 3);
 
-    // Memory that the guest never got is freed at once; its vCPUs are not.
+    // Memory that was never added to the guest is freed immediately. Its vCPUs stay charged until the reboot.
     let shrunk = f
         .update(
             "web",
@@ -218,7 +221,7 @@ async fn growth_is_charged_at_once_and_a_shrink_is_freed_by_the_reboot() {
         .collect();
     assert_eq!(sizes, [(1, 256), (4, 512), (4, 256), (2, 256)]);
 
-    // Deleted while it is charged for more than it asks for.
+    // Delete the VM while it is still charged for more vCPUs than it requests.
     f.update("web", json!({"vcpus": 1})).await;
     f.client.delete_vm(&f.project, &shrunk.name).await.unwrap();
     gone(&f.client, &f.project, "web").await;
@@ -384,7 +387,7 @@ async fn a_stopped_vm_moves_unless_it_is_started_meanwhile() {
         ..NodeUpdate::default()
     };
     f.client.update_node(&name("node1"), &drain).await.unwrap();
-    let moved = until("it is moved", async || {
+    let moved = until("the VM is on node2", async || {
         let vm = f.client.get_vm(&f.project, &web).await.unwrap();
         (vm.node.as_deref() == Some("node2") && f.agent.guests().is_empty()).then_some(vm)
     })

@@ -1,5 +1,5 @@
-//! Servers are cut off at every named point of what is done with a volume; the same request is repeated at another
-//! server: it is done once, and nothing of it is left in the end.
+//! Crash tests of volume operations. A server is killed at each fail point, and the request is retried on
+//! another server. Each operation must take effect once, and no keys or files may remain at the end.
 
 use iam_client::{Node, Role};
 use plasmavmc_client::types::{OperationState, VmCreate, Volume, VolumeState};
@@ -13,7 +13,7 @@ use crate::volumes::{is, wanted};
 
 const MIB: u64 = 1 << 20;
 
-/// What is asked, and the points that it passes.
+/// Each volume action, with the fail points on its path.
 const POINTS: [(&str, &[&str]); 5] = [
     (
         "create",
@@ -65,7 +65,7 @@ const POINTS: [(&str, &[&str]); 5] = [
 ];
 const ORDER: [&str; 5] = ["create", "attach", "resize", "detach", "delete"];
 
-/// Asks for one of them.
+/// Sends the request for one action on the volume `data`.
 async fn ask(client: &PlasmaClient, act: &str, vm: &str) -> Result<Volume, ClientError> {
     let project = name("default");
     let data = name("data");
@@ -79,21 +79,21 @@ async fn ask(client: &PlasmaClient, act: &str, vm: &str) -> Result<Volume, Clien
     }
 }
 
-/// Waits until it is so.
+/// Waits until the action has taken effect.
 async fn is_so(client: &PlasmaClient, act: &str) {
     let project = name("default");
     match act {
         "create" | "detach" => drop(is(client, &project, "data", VolumeState::Available).await),
         "attach" => drop(is(client, &project, "data", VolumeState::Attached).await),
         "resize" => {
-            until("it is larger", async || {
-                let seen = client.get_volume(&project, &name("data")).await.unwrap();
-                (seen.seen_bytes == 3 * MIB).then_some(())
+            until("the volume has grown", async || {
+                let volume = client.get_volume(&project, &name("data")).await.unwrap();
+                (volume.seen_bytes == 3 * MIB).then_some(())
             })
             .await
         }
         _ => {
-            until("it is gone", async || {
+            until("the volume is deleted", async || {
                 let seen = client.get_volume(&project, &name("data")).await;
                 seen.is_err_and(|error| error.is_not_found()).then_some(())
             })
@@ -120,15 +120,18 @@ async fn servers_die_at_every_point_and_everything_is_done_once() {
         let vm = format!("vm{number}");
         let hubs = vec![victim.endpoint(), steady.endpoint()];
         let agent = SimAgent::start(&cluster, &node, hubs, KEEPS).await;
-        until("the node registers with the server that will die", async || {
-            agent
-                .memory
-                .lock()
-                .unwrap()
-                .heard
-                .contains(&"volume work")
-                .then_some(())
-        })
+        until(
+            "the node registers with the server that will be killed",
+            async || {
+                agent
+                    .memory
+                    .lock()
+                    .unwrap()
+                    .heard
+                    .contains(&"volume work")
+                    .then_some(())
+            },
+        )
         .await;
         let client = cluster.client(&victim, &token);
         client
@@ -151,7 +154,10 @@ async fn servers_die_at_every_point_and_everything_is_done_once() {
             let answer = insist(act, async || ask(&keyed, act, &vm).await).await;
             is_so(&steadily, act).await;
             let again = ask(&keyed, act, &vm).await.unwrap();
-            assert_eq!(again, answer, "{cut} {point}: the same request is answered alike");
+            assert_eq!(
+                again, answer,
+                "{cut} {point}: a repeated request gets the same response"
+            );
             operations.push(answer.operation.unwrap());
         }
         for id in &operations {
@@ -168,7 +174,7 @@ async fn servers_die_at_every_point_and_everything_is_done_once() {
         assert_eq!(agent.guests()[0].starts, 1);
         steadily.delete_vm(&project, &name(&vm)).await.unwrap();
         gone(&steadily, &project, &vm).await;
-        until("nothing of it is left", async || {
+        until("all keys are deleted", async || {
             cluster.keys_of_vms().await.is_empty().then_some(())
         })
         .await;

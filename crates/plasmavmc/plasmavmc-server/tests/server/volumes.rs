@@ -1,4 +1,4 @@
-//! Volumes at the real router and store, with simulated agents.
+//! Tests of volumes against the real router and store, with simulated agents.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +21,7 @@ pub(crate) fn wanted(volume: &str, class: &str, mib: u64) -> VolumeCreate {
     }
 }
 
-/// A VM on a node of its own choice.
+/// Returns a request for a VM that is pinned to `node`.
 fn vm_on(vm: &str, node: &str) -> VmCreate {
     VmCreate {
         node_selector: serde_json::from_value(serde_json::json!({ "rack": node })).unwrap(),
@@ -29,6 +29,7 @@ fn vm_on(vm: &str, node: &str) -> VmCreate {
     }
 }
 
+/// Waits until the volume is in `state`, and returns it.
 pub(crate) async fn is(client: &PlasmaClient, project: &Name, volume: &str, state: VolumeState) -> Volume {
     until(&format!("`{volume}` is {state:?}"), async || {
         let seen = client.get_volume(project, &name(volume)).await.unwrap();
@@ -45,6 +46,7 @@ async fn is_gone(client: &PlasmaClient, project: &Name, volume: &str) {
     .await;
 }
 
+/// Waits until the volume's operation ends, and returns its state and error message.
 async fn ended(client: &PlasmaClient, project: &Name, volume: &Volume) -> (OperationState, String) {
     let id = volume.operation.clone().unwrap();
     until("the operation has ended", async || {
@@ -55,7 +57,7 @@ async fn ended(client: &PlasmaClient, project: &Name, volume: &Volume) -> (Opera
     .await
 }
 
-/// The volumes in the assignment of the only guest, and how large.
+/// Returns the sizes of the volumes that are assigned to the agent's guests, by volume id.
 fn assigned(agent: &SimAgent) -> BTreeMap<String, u64> {
     let guests = agent.guests();
     let volumes = guests.iter().filter_map(|guest| guest.assignment.spec.as_ref());
@@ -75,7 +77,7 @@ async fn a_volume_goes_from_vm_to_vm_and_leaves_nothing() {
     let cluster = Cluster::start().await;
     let (server, client, project) = cluster.ready().await;
     let agent = SimAgent::start(&cluster, "node1", vec![server.endpoint()], KEEPS).await;
-    until("the node is there", async || {
+    until("the node registers", async || {
         (!client.list_nodes().await.unwrap().items.is_empty()).then_some(())
     })
     .await;
@@ -97,7 +99,7 @@ async fn a_volume_goes_from_vm_to_vm_and_leaves_nothing() {
     assert_eq!(
         nodes.items[0].disk_bytes_claimed,
         8 * MIB,
-        "it takes room of its node"
+        "the volume claims disk space on its node"
     );
 
     for vm in ["a", "b"] {
@@ -130,7 +132,7 @@ async fn a_volume_goes_from_vm_to_vm_and_leaves_nothing() {
     }
     let quota = client.get_quota(&project).await.unwrap();
     assert_eq!((quota.volumes_used, quota.volume_bytes_used), (1, 10 * MIB));
-    // A VM that goes leaves its volumes behind.
+    // Deleting a VM detaches its volumes but keeps them.
     deleted(&client, &project, "b").await;
     let free = is(&client, &project, "data", VolumeState::Available).await;
     assert_eq!(free.size_bytes, 10 * MIB);
@@ -155,7 +157,7 @@ async fn a_volume_goes_from_vm_to_vm_and_leaves_nothing() {
     is_gone(&client, &project, "data").await;
     assert_eq!(ended(&client, &project, &going).await.0, OperationState::Done);
     assert!(agent.memory.lock().unwrap().files.is_empty());
-    until("nothing is left", async || {
+    until("all keys are deleted", async || {
         cluster.keys_of_vms().await.is_empty().then_some(())
     })
     .await;
@@ -167,7 +169,7 @@ async fn what_cannot_be_is_refused_and_says_why() {
     let (server, client, project) = cluster.ready().await;
     let hub = vec![server.endpoint()];
     let refused = |result: Result<Volume, ClientError>| match result {
-        Ok(volume) => panic!("it was not refused: {volume:?}"),
+        Ok(volume) => panic!("the request was not refused: {volume:?}"),
         Err(error) => format!("{:?}: {error}", error.kind().unwrap()),
     };
     let mut said = String::new();
@@ -179,7 +181,7 @@ async fn what_cannot_be_is_refused_and_says_why() {
     let _one = SimAgent::start(&cluster, "node1", hub.clone(), KEEPS).await;
     let _two = SimAgent::start(&cluster, "node2", hub.clone(), KEEPS).await;
     let _old = SimAgent::start(&cluster, "node3", hub, SMALL).await;
-    until("the nodes are there", async || {
+    until("the nodes register", async || {
         (client.list_nodes().await.unwrap().items.len() == 3).then_some(())
     })
     .await;
@@ -333,7 +335,7 @@ async fn a_guest_that_keeps_its_volume_keeps_it_and_the_operation_says_so() {
     let cluster = Cluster::start().await;
     let (server, client, project) = cluster.ready().await;
     let agent = SimAgent::start(&cluster, "node1", vec![server.endpoint()], KEEPS).await;
-    until("the node is there", async || {
+    until("the node registers", async || {
         (!client.list_nodes().await.unwrap().items.is_empty()).then_some(())
     })
     .await;
@@ -373,7 +375,7 @@ async fn of_many_that_want_a_volume_at_once_one_gets_it_and_the_quota_is_exact()
     let token = cluster.user("rita", iam_client::Role::Admin, iam_client::Node::Root);
     let other = cluster.client(&second, &token);
     let _agent = SimAgent::start(&cluster, "node1", vec![server.endpoint()], KEEPS).await;
-    until("the node is there", async || {
+    until("the node registers", async || {
         (!client.list_nodes().await.unwrap().items.is_empty()).then_some(())
     })
     .await;
@@ -428,7 +430,7 @@ async fn snapshots_and_copies_are_made_where_the_volume_is_and_hold_it() {
     let (server, client, project) = cluster.ready().await;
     let one = SimAgent::start(&cluster, "node1", vec![server.endpoint()], KEEPS).await;
     let two = SimAgent::start(&cluster, "node2", vec![server.endpoint()], KEEPS).await;
-    until("the nodes are there", async || {
+    until("the nodes register", async || {
         (client.list_nodes().await.unwrap().items.len() == 2).then_some(())
     })
     .await;
@@ -528,7 +530,7 @@ async fn snapshots_and_copies_are_made_where_the_volume_is_and_hold_it() {
         client.delete_volume(&project, &name(volume)).await.unwrap();
         is_gone(&client, &project, volume).await;
     }
-    until("nothing is left", async || {
+    until("all keys are deleted", async || {
         cluster.keys_of_vms().await.is_empty().then_some(())
     })
     .await;

@@ -1,4 +1,4 @@
-//! `/v1/cluster/backups` and the routes around it.
+//! HTTP handlers for cluster backups, their schedule and status, and the progress of a cluster restore.
 
 use axum::extract::State;
 use axum::http::StatusCode;

@@ -1,4 +1,4 @@
-//! `/v1/projects/{project}/floating-ips`.
+//! HTTP handlers for `/v1/projects/{project}/floating-ips` and their port forwards.
 
 use axum::extract::State;
 use axum::http::StatusCode;

@@ -1,4 +1,4 @@
-//! `/v1/projects/{project}/load-balancers`.
+//! HTTP handlers for `/v1/projects/{project}/load-balancers`.
 
 use axum::extract::State;
 use axum::http::StatusCode;

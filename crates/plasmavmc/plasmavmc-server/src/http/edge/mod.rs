@@ -1,4 +1,4 @@
-//! The routes of IP pools, floating IPs and load balancers.
+//! HTTP routes for IP pools, floating IPs and load balancers.
 
 mod floating_ips;
 mod load_balancers;

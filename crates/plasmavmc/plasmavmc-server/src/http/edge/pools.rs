@@ -1,4 +1,4 @@
-//! `/v1/ip-pools`, and the quota of addresses from them.
+//! HTTP handlers for `/v1/ip-pools` and for a project's quota of floating IPs and load balancers.
 
 use axum::extract::State;
 use axum::http::StatusCode;

@@ -1,4 +1,5 @@
-//! The server is killed at each step of a backup and a restore; its successor finishes the job.
+//! Crash test of backup and restore jobs. The server is killed at each step, and its successor must finish
+//! the job.
 
 use serde_json::json;
 use tokio::time::timeout;

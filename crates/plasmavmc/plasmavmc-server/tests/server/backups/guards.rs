@@ -1,4 +1,5 @@
-//! What retention may not delete, and what a request may not overwrite.
+//! Tests of the checks that keep retention from deleting needed backups and keep requests from overwriting
+//! protected data.
 
 use plasmavmc_client::guard;
 use plasmavmc_client::snapshots::VmSnapshotCreate;
@@ -194,7 +195,7 @@ async fn a_replica_is_neither_started_beside_its_vm_nor_given_up_as_the_last_cop
     store.put(&lease, "{}").await.unwrap();
     refused(client.fail_over(project, web).await, "although its agent is not");
     store.delete(&lease).await.unwrap();
-    // Past the guards: the replica's node does not exist.
+    // The safety checks now pass, and the failover fails only because the replica's node does not exist.
     refused(client.fail_over(project, web).await, "node02");
 
     let only_copy = "may be the only copy";

@@ -1,4 +1,4 @@
-//! Backups with a simulated agent and a directory target.
+//! Backup tests with a simulated agent and a directory target, and the fixture that they share.
 
 mod crash;
 mod guards;
@@ -51,11 +51,12 @@ const NODE: Size = Size {
     ..SMALL
 };
 
-/// A request from its JSON.
+/// Deserializes a request body from JSON.
 fn body<T: DeserializeOwned>(json: Value) -> T {
     serde_json::from_value(json).unwrap()
 }
 
+/// Returns a locator that searches all backup targets.
 fn anywhere() -> BackupLocator {
     BackupLocator::default()
 }
@@ -83,7 +84,7 @@ fn files_below(directory: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
-/// A cluster with one node, the project `default`, and the target `nas`.
+/// A cluster with one node, the project `default`, and the backup target `nas`.
 struct Fixture {
     server: Server,
     client: PlasmaClient,
@@ -130,7 +131,7 @@ impl Fixture {
         }
     }
 
-    /// Creates a VM with these fields, whose root disk is filled with `fill`.
+    /// Creates a VM with the given fields, and fills its root disk with the byte `fill`.
     async fn vm(&self, mut fields: Value, fill: u8) -> Vm {
         fields["disk_bytes"] = MIB.into();
         fields["image"] = "".into();
@@ -143,7 +144,7 @@ impl Fixture {
         settled(&self.client, &self.project, vm.name.as_str()).await
     }
 
-    /// Attaches a new volume that is filled with `fill`.
+    /// Creates a volume, attaches it to `vm`, and fills it with the byte `fill`.
     async fn volume(&self, vm: &str, volume: &str, fill: u8) {
         let client = &self.client;
         let project = &self.project;
@@ -178,7 +179,7 @@ impl Fixture {
             .insert(disk.to_owned(), vec![byte; MIB]);
     }
 
-    /// The byte that a disk is filled with.
+    /// Returns the byte that a disk is filled with. Panics if its contents are not uniform.
     fn filling(&self, disk: &str) -> u8 {
         let bytes = self.agent.memory.lock().unwrap().disks[disk].clone();
         assert!(bytes == vec![bytes[0]; MIB], "`{disk}` has mixed contents");
@@ -212,6 +213,7 @@ impl Fixture {
         assert_eq!(operation.state, OperationState::Done, "{operation:?}");
     }
 
+    /// Backs up a VM, waits for the job to succeed, and returns the backup's id.
     async fn back_up(&self, vm: &str) -> String {
         let job = self
             .client
