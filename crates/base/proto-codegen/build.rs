@@ -1,4 +1,5 @@
-//! Compiles `proto/` with protox, so that nobody needs `protoc`. A crate's code goes to `OUT_DIR/SERVICE/CRATE`.
+//! Compiles `proto/` with protox, so that `protoc` is not required. Each crate's generated code is written to
+//! `OUT_DIR/SERVICE/CRATE`.
 
 use std::error::Error;
 use std::fs;
@@ -8,7 +9,8 @@ use protox::prost::Message;
 
 const PROTO: &str = "../../../proto";
 
-/// Each crate below `crates/`, its directories below `proto/`, and whether its `bytes` fields are `Bytes`.
+/// For each crate: its path below `crates/`, its directories below `proto/`, and whether its `bytes` fields
+/// are generated as `Bytes`.
 const CRATES: [(&str, &[&str], bool); 5] = [
     ("aegis/iam-client", &["hearth/aegis/v1"], false),
     ("chainfire/chainfire-client", &["etcd"], true),
@@ -20,7 +22,7 @@ const CRATES: [(&str, &[&str], bool); 5] = [
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed={PROTO}");
     let root = PathBuf::from(std::env::var_os("OUT_DIR").ok_or("OUT_DIR is not set")?);
-    // Files of an earlier run would count as current.
+    // Delete the output of earlier runs, so that stale files are not mistaken for current ones.
     fs::remove_dir_all(&root)?;
     for (package, directories, uses_bytes) in CRATES {
         let mut files = vec![];
@@ -30,7 +32,7 @@ fn main() -> Result<(), Box<dyn Error>> {
             for entry in fs::read_dir(&path)? {
                 files.push(entry?.path());
             }
-            // These import each other by their full paths.
+            // The files under `hearth/` import each other by their path from `proto/`.
             includes.push(if directory.starts_with("hearth/") {
                 PROTO.into()
             } else {

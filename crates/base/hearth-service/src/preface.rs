@@ -11,17 +11,19 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::TcpStream;
 
-/// The first bytes of every HTTP/2 client.
+/// The connection preface that every HTTP/2 client sends first.
 pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// A connection whose server has answered the preface.
+/// A connection whose server has responded to the preface.
 pub(crate) struct Confirmed {
     stream: TcpStream,
-    /// Bytes still to discard of the preface that hyper writes again.
+    /// Number of written bytes still to discard. The preface was already sent, and hyper writes it a second
+    /// time.
     skip: usize,
 }
 
 impl Confirmed {
+    /// Sends the preface and waits for the server's first byte, without consuming it.
     pub(crate) async fn new(mut stream: TcpStream) -> io::Result<Self> {
         stream.write_all(PREFACE).await?;
         if stream.peek(&mut [0]).await? == 0 {

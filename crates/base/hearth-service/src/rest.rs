@@ -24,42 +24,34 @@ pub const IDEMPOTENCY_KEY: &str = "idempotency-key";
 
 /// The connect timeout with one endpoint.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The connect timeout with several, which is the cost of a dead node.
+/// The connect timeout with several endpoints. It bounds the delay that a dead node causes.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(3);
 /// The pause before the second round over the endpoints; it doubles with each round.
 const FIRST_BACKOFF: Duration = Duration::from_millis(150);
 
-/// Why a call did not succeed.
+/// An error from a REST call.
 #[derive(Debug, thiserror::Error)]
 pub enum RestError {
-    /// The CA file cannot be used, or TLS not be set up.
+    /// The CA file is unusable, or TLS could not be set up.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// No answer.
+    /// The connection could not be established, or failed before the response was complete.
     #[error("cannot reach {} at {url}; {}", .server.name, .server.hint)]
     Unreachable {
-        /// Whose.
         server: Server,
-        /// Where.
         url: String,
-        /// What the connection said.
         source: reqwest::Error,
     },
-    /// An answer that this client does not understand.
+    /// The server sent a response that this client cannot parse.
     #[error("{} sent a response that this version cannot parse (HTTP {status})", .server.name)]
-    Unexpected {
-        /// Whose.
-        server: Server,
-        /// The HTTP status.
-        status: u16,
-    },
-    /// A refusal: the server's of the call, or the client's of whoever answers.
+    Unexpected { server: Server, status: u16 },
+    /// The server rejected the request, or the client rejected the server.
     #[error("{}", .0.message)]
     Refused(ErrorDetail),
 }
 
 impl RestError {
-    /// The kind, where the server gave one or it is plain.
+    /// Returns the error kind that the server reported, or `Unavailable` if the server was unreachable.
     #[must_use]
     pub const fn kind(&self) -> Option<ErrorKind> {
         match self {
@@ -70,12 +62,11 @@ impl RestError {
     }
 }
 
-/// A server as errors tell of it.
+/// Describes a server in error messages.
 #[derive(Clone, Copy, Debug)]
 pub struct Server {
-    /// Its name.
     pub name: &'static str,
-    /// What to know or do when it does not answer.
+    /// Advice to show when the server is unreachable.
     pub hint: &'static str,
 }
 
@@ -86,16 +77,12 @@ struct ReadPath(String);
 /// The whole body of a response, for [`RestClient::decode`].
 #[derive(Debug)]
 pub struct Payload {
-    /// The body.
     pub bytes: bytes::Bytes,
     read_path: Option<ReadPath>,
 }
 
 impl Payload {
-    /// Reads the body of a response from [`RestClient::send`].
-    ///
-    /// # Errors
-    /// When the connection breaks.
+    /// Reads the body of a response returned by [`RestClient::send`]. Fails if the connection breaks.
     #[crate::boxed]
     pub async fn read(mut response: Response) -> reqwest::Result<Payload> {
         let read_path = response.extensions_mut().remove();
@@ -104,8 +91,10 @@ impl Payload {
     }
 }
 
-/// Calls one service at one or more endpoints. Clones share the connections, the current endpoint and the unknown
-/// parts of what they have read.
+/// A client for one service with one or more endpoints.
+///
+/// Clones share the connection pool, the current endpoint and the unknown response fields that [`tolerance`]
+/// preserves.
 #[derive(Clone)]
 pub struct RestClient {
     http: reqwest::Client,
@@ -127,11 +116,11 @@ impl fmt::Debug for RestClient {
 }
 
 impl RestClient {
-    /// A client of `server` at `url`: a base URL such as `https://127.0.0.1:8081`, or several separated by commas.
-    /// Each attempt may take `timeout` and carries the bearer token `token`.
+    /// Creates a client for `server`. `url` is a base URL such as `https://127.0.0.1:8081`, or several
+    /// separated by commas. `timeout` applies to each attempt, and `token` is sent as the bearer token.
     ///
     /// # Errors
-    /// [`RestError::Unreachable`] when the HTTP client cannot be built.
+    /// Returns [`RestError::Unreachable`] if the HTTP client cannot be built.
     pub fn new(
         server: Server,
         url: &str,
@@ -140,10 +129,11 @@ impl RestClient {
         timeout: Duration,
     ) -> Result<Self, RestError> {
         let endpoints = Arc::new(Endpoints::parse(url));
-        // reqwest as it is built here speaks HTTP/1.1 only.
+        // This build of reqwest supports only HTTP/1.1.
         tls.alpn_protocols.clear();
         let known = endpoints.clone();
-        // A file elsewhere may have moved. A redirect of the API is for a browser.
+        // Follow redirects for files on other hosts, which may have moved. Do not follow the API's own
+        // redirects, which are meant for browsers.
         let redirects = Policy::custom(move |attempt| match attempt.previous().first() {
             Some(first) if known.split(first).is_some() => attempt.stop(),
             _ => Policy::default().redirect(attempt),
@@ -175,7 +165,7 @@ impl RestClient {
         })
     }
 
-    /// The same client, with its service's rules for the responses of later releases.
+    /// Sets the service's rules for decoding responses from newer releases.
     #[must_use]
     pub fn with_tolerance(self, tolerance: Tolerance) -> Self {
         Self {
@@ -184,7 +174,7 @@ impl RestClient {
         }
     }
 
-    /// The same client with another bearer token.
+    /// Returns a clone that uses another bearer token.
     #[must_use]
     pub fn with_token(&self, token: &str) -> Self {
         Self {
@@ -193,7 +183,7 @@ impl RestClient {
         }
     }
 
-    /// The same client, whose mutations carry this idempotency key.
+    /// Returns a clone that sends this idempotency key with every mutation.
     #[must_use]
     pub fn with_idempotency_key(&self, key: &str) -> Self {
         Self {
@@ -202,7 +192,8 @@ impl RestClient {
         }
     }
 
-    /// The same client, which tries its endpoints up to `rounds` times with backoff. The default is once.
+    /// Returns a clone that tries each endpoint up to `rounds` times, with backoff between rounds. The
+    /// default is one round.
     #[must_use]
     pub fn with_rounds(&self, rounds: u32) -> Self {
         Self {
@@ -211,16 +202,17 @@ impl RestClient {
         }
     }
 
-    /// The base URL that responded last, or the first one.
+    /// Returns the base URL that responded last, or the first one if none has responded yet.
     #[must_use]
     pub fn url(&self) -> &str {
         self.endpoints.get(self.endpoints.current())
     }
 
-    /// Finds an endpoint that responds, for a request that cannot be sent twice or not by this client (a WebSocket).
+    /// Returns an endpoint that responds. Used for requests that cannot fail over, because they cannot be
+    /// sent twice or are not sent by this client (WebSockets).
     ///
     /// # Errors
-    /// [`RestError::Unreachable`] when there are several and none responds.
+    /// Returns [`RestError::Unreachable`] if there are several endpoints and none responds.
     pub async fn reachable_url(&self) -> Result<&str, RestError> {
         if self.endpoints.len() > 1 {
             let probe = self.file(&format!("{}/healthz", self.url())).build();
@@ -230,12 +222,12 @@ impl RestClient {
         Ok(self.url())
     }
 
-    /// A request for a path of the API.
+    /// Builds a request for an API path.
     pub fn request(&self, method: Method, path: &str) -> RequestBuilder {
         self.streaming_request(method, path).timeout(self.timeout)
     }
 
-    /// The same without a timeout, for uploads and event streams.
+    /// Like [`Self::request`], but without a timeout, for uploads and event streams.
     pub fn streaming_request(&self, method: Method, path: &str) -> RequestBuilder {
         let key = self.idempotency_key.as_ref().filter(|_| !method.is_safe());
         let mut request = self.http.request(method, format!("{}{path}", self.url()));
@@ -248,18 +240,16 @@ impl RestClient {
         }
     }
 
-    /// A request for a file at a whole URL, without the token.
+    /// Builds a GET request for an absolute URL, without the bearer token.
     pub fn file(&self, url: &str) -> RequestBuilder {
         self.http.get(url).timeout(self.timeout)
     }
 
     /// Sends a request and returns the response, whatever its status.
     ///
-    /// The next endpoint is tried when no connection could be made. A read, or a mutation with an idempotency key, is
-    /// also repeated after a broken connection, a 502 or a 503. A request with a streamed body is sent once.
-    ///
-    /// # Errors
-    /// [`RestError::Unreachable`].
+    /// The next endpoint is tried if the connection cannot be established. A read, or a mutation with an
+    /// idempotency key, is also retried after a broken connection, a 502 or a 503. A request with a streamed
+    /// body is sent only once.
     #[crate::boxed]
     pub async fn send(&self, request: RequestBuilder) -> Result<Response, RestError> {
         let mut request = request.build().map_err(|error| self.unreachable(error))?;
@@ -281,6 +271,8 @@ impl RestClient {
         Ok(response)
     }
 
+    /// Sends the request to each endpoint in turn, starting with the current one. A URL outside the API is
+    /// requested only once.
     #[crate::boxed]
     async fn fail_over(&self, mut request: Request) -> Result<Response, RestError> {
         let Some(path) = self.endpoints.split(request.url()) else {
@@ -295,7 +287,8 @@ impl RestClient {
         let mut index = first;
         let mut round = 1;
         let mut backoff = FIRST_BACKOFF;
-        // A server's own 503 explains more than the refused connection of the next endpoint.
+        // Keep the last 502 or 503 response: it tells the caller more than a connection error from a later
+        // endpoint.
         let mut refusal = None;
         loop {
             if let Ok(url) = format!("{}{path}", self.endpoints.get(index)).parse() {
@@ -321,18 +314,15 @@ impl RestClient {
             refusal = outcome.ok().or(refusal);
             if next == first {
                 tokio::time::sleep(backoff).await;
-                round = round + 1;
-                backoff = backoff * 2;
+                round += 1;
+                backoff *= 2;
             }
             request = copy;
             index = next;
         }
     }
 
-    /// The body of a successful answer.
-    ///
-    /// # Errors
-    /// [`RestError`].
+    /// Sends the request and returns the body of a successful response.
     pub async fn body(&self, request: RequestBuilder) -> Result<Vec<u8>, RestError> {
         Ok(self.payload(request).await?.bytes.into())
     }
@@ -349,32 +339,28 @@ impl RestClient {
         Err(refusal.map_or_else(|| self.unexpected(status.as_u16()), RestError::Refused))
     }
 
-    /// A successful response, read as JSON with [`tolerance`] for later releases.
-    ///
-    /// # Errors
-    /// [`RestError`].
+    /// Sends the request and decodes a successful response as JSON, with [`tolerance`] for newer releases.
     pub async fn json<T: DeserializeOwned + Serialize>(
         &self,
         request: RequestBuilder,
     ) -> Result<T, RestError> {
         let payload = self.payload(request).await?;
-        // A success whose body is not ours comes from something else than the server.
+        // A successful response with an unexpected body comes from something other than the intended server.
         self.decode(&payload).map_err(|_| self.unexpected(200))
     }
 
-    /// The same without tolerance, for a response that a machine acts on, such as the order to partition its disks.
-    ///
-    /// # Errors
-    /// [`RestError`].
+    /// Like [`Self::json`], but without tolerance. Used for responses that a host acts on, such as the plan
+    /// for partitioning its disks.
     pub async fn strict_json<T: DeserializeOwned>(&self, request: RequestBuilder) -> Result<T, RestError> {
         let payload = self.payload(request).await?;
         serde_json::from_slice(&payload.bytes).map_err(|_| self.unexpected(200))
     }
 
-    /// Reads a body as JSON with [`tolerance`] for later releases. An empty body is `null`, for calls that return `()`.
+    /// Decodes a body as JSON, with [`tolerance`] for newer releases. An empty body is read as `null`, for
+    /// calls that return `()`.
     ///
     /// # Errors
-    /// When it is not JSON, lacks a required field or has a value of another type.
+    /// Fails if the body is not JSON, lacks a required field or has a value of the wrong type.
     pub fn decode<T: DeserializeOwned + Serialize>(&self, payload: &Payload) -> serde_json::Result<T> {
         let path = payload.read_path.as_ref().map(|path| path.0.as_str());
         let body: &[u8] = if payload.bytes.is_empty() {
@@ -385,19 +371,16 @@ impl RestClient {
         self.decoder.decode(path, body)
     }
 
-    /// A successful answer that is text.
-    ///
-    /// # Errors
-    /// [`RestError`].
+    /// Sends the request and returns the body of a successful response as text.
     pub async fn text(&self, request: RequestBuilder) -> Result<String, RestError> {
         let body = self.body(request).await?;
         String::from_utf8(body).map_err(|_| self.unexpected(200))
     }
 
-    /// The error of a connection that could not be made, or broke.
+    /// Builds the error for a connection that could not be established or that broke.
     #[must_use]
     pub fn unreachable(&self, source: reqwest::Error) -> RestError {
-        // A file may be elsewhere.
+        // Report the origin that was actually requested: a file may be on another host than the API.
         let asked = source.url().map(|url| url.origin().ascii_serialization());
         RestError::Unreachable {
             server: self.server,
@@ -406,7 +389,7 @@ impl RestClient {
         }
     }
 
-    /// The error of an answer that makes no sense.
+    /// Builds the error for a response that cannot be parsed.
     #[must_use]
     pub const fn unexpected(&self, status: u16) -> RestError {
         RestError::Unexpected {
@@ -416,7 +399,7 @@ impl RestClient {
     }
 }
 
-/// A text as one segment of a path.
+/// Percent-encodes `text` for use as one segment of a URL path.
 #[must_use]
 pub fn segment(text: &str) -> String {
     const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');

@@ -1,7 +1,7 @@
 //! The listener of every server: HTTP/1 and HTTP/2 (and so gRPC) on one port, over TLS, plain text or both.
 //!
-//! A connection's first byte tells TLS from plain text: 0x16 opens a TLS handshake record (RFC 8446 section 5.1) and
-//! is no beginning of an HTTP request.
+//! The first byte of a connection distinguishes TLS from plain text: 0x16 starts a TLS handshake record (RFC
+//! 8446 section 5.1) and cannot start an HTTP request.
 
 mod authority;
 mod external;
@@ -56,29 +56,31 @@ use crate::tls::{
     ClientAuth, CommonName, Identity, PeerIdentity, Plaintext, RECHECK, bare_common_name, peer_identity,
 };
 
-/// Longest time a client may take for the TLS handshake, or for its first byte where both are accepted.
+/// Time limit for a client's TLS handshake, and for its first byte on ports that accept both TLS and plain
+/// text.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Longest time an HTTP/1 client may take for its headers.
+/// Time limit for an HTTP/1 client to send its request headers.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long the calls under way usually get to end after a stop was asked for.
+/// Default time that in-flight requests get to finish after shutdown begins.
 pub const DRAIN: Duration = Duration::from_secs(3);
-/// How long a new connection may take to bring its first call when the server stops meanwhile.
+/// How long after it opens a connection may still send its first request if the server starts to shut down.
 const FIRST_CALL: Duration = Duration::from_secs(1);
 /// How long a stopping server waits for an HTTP/1 client to close. Idle ones often never do.
 const HTTP1_LINGER: Duration = Duration::from_secs(1);
-/// Concurrent HTTP/2 streams on one connection, by default.
+/// Default limit on concurrent HTTP/2 streams per connection.
 const MAX_STREAMS: u32 = 4096;
-/// Bytes of a response that wait on one HTTP/2 stream for a client that does not read: what a stuck one costs.
+/// Maximum response bytes buffered per HTTP/2 stream. Bounds the memory used for a client that stops reading.
 const MAX_SEND_BUFFER: usize = 64 << 10;
-/// Pause after a failed accept, so that a lack of file descriptors does not spin.
+/// Delay after a failed accept, so that the loop does not spin when file descriptors run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// The first byte that a TLS client sends.
 pub const TLS_HANDSHAKE_RECORD: u8 = 0x16;
 
-/// The header that carries a request's id, both ways.
+/// The header that carries the request id, in both requests and responses.
 pub const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
-/// Who sent a plain-text request. In the extensions of requests to a listener with [`Listener::identify_users`].
+/// The local user who sent a plain-text request. Added to the request extensions by listeners with
+/// [`Listener::identify_users`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LoopbackUser {
     /// Root, the user that runs the server, or the owner of its data directory. They can read the data anyway.
@@ -87,7 +89,8 @@ pub enum LoopbackUser {
     Other,
 }
 
-/// The id of a request: from its `x-request-id` header or new. In the extensions of every request.
+/// The request id, taken from the `x-request-id` header or generated. Added to the extensions of every
+/// request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RequestId(pub String);
 
@@ -96,7 +99,7 @@ pub struct RequestId(pub String);
 pub struct Listener {
     socket: TcpListener,
     address: SocketAddr,
-    /// The same port at the address for other machines.
+    /// A second socket on the same port, bound to the address that other hosts use.
     outside: Option<TcpListener>,
     /// The server's data directory, if plain-text clients are identified.
     data_dir: Option<PathBuf>,
@@ -106,16 +109,16 @@ pub struct Listener {
     dispatch: Dispatch,
 }
 
-/// Where the calls of an HTTP/2 connection run.
+/// Selects the task in which the requests of an HTTP/2 connection run.
 #[derive(Clone, Default)]
 pub enum Dispatch {
-    /// Each in a task of its own.
+    /// Each request runs in its own task.
     #[default]
     Spawned,
-    /// All in the connection's task. Short calls cost much less, but a connection uses one core at most, and a handler that
-    /// blocks delays the connection's other calls.
+    /// All requests run in the connection's task. Short requests cost much less, but a connection uses at
+    /// most one core, and a handler that blocks delays the connection's other requests.
     Inline,
-    /// The same, and some methods bypass the router.
+    /// Like `Inline`, but the methods of the given service bypass the router.
     Direct(Arc<dyn UnaryService>),
 }
 
@@ -132,11 +135,10 @@ impl std::fmt::Debug for Dispatch {
 /// How each connection of a port is served.
 #[derive(Clone, Debug)]
 pub struct ConnectionOptions {
-    /// HTTP/2 streams that may be open at once.
+    /// Maximum number of concurrent HTTP/2 streams.
     pub max_streams: u32,
-    /// How long the calls under way get to end after a stop was asked for.
+    /// Time that in-flight requests get to finish after shutdown begins.
     pub drain: Duration,
-    /// Where the calls run.
     pub dispatch: Dispatch,
 }
 
@@ -144,9 +146,7 @@ pub struct ConnectionOptions {
 #[derive(Debug, thiserror::Error)]
 #[error("cannot listen on {address}; `hearth doctor` says who holds the port")]
 pub struct BindError {
-    /// The address asked for.
     pub address: SocketAddr,
-    /// What the system said.
     pub source: io::Error,
 }
 
@@ -157,20 +157,20 @@ pub struct ServeOptions {
     pub tls: Option<(Identity, ClientAuth)>,
     /// Also serve plain text to clients on loopback addresses.
     pub plaintext_loopback: bool,
-    /// Also serve certificates that carry no identity but a common name: requests then carry
-    /// [`CommonName`] in the place of [`PeerIdentity`].
+    /// Also accept client certificates that have only a common name and no SPIFFE identity. Their requests
+    /// carry [`CommonName`] instead of [`PeerIdentity`].
     pub common_names: bool,
-    /// Open connections at once; further ones wait in the kernel's queue.
+    /// Maximum number of open connections. Further ones wait in the kernel's accept queue.
     pub max_connections: usize,
-    /// How long the calls under way get to end after a stop was asked for.
+    /// Time that in-flight requests get to finish after shutdown begins.
     pub drain: Duration,
 }
 
 impl Listener {
-    /// Binds a port; port 0 takes a free one.
+    /// Binds `address`. Port 0 selects a free port.
     ///
     /// # Errors
-    /// [`BindError`] when the address is taken or not ours.
+    /// Fails if the address is in use or is not local.
     pub async fn bind(address: SocketAddr) -> Result<Self, BindError> {
         let failed = |source| BindError { address, source };
         let listener = TcpListener::bind(address).await.map_err(failed)?;
@@ -186,11 +186,11 @@ impl Listener {
         })
     }
 
-    /// Binds a port, and the same one at the address by which other machines reach this process, where it has one
+    /// Binds `address` and, if given, the same port on the IP address by which other hosts reach this process
     /// ([`crate::config::ServiceConfig::address`]).
     ///
     /// # Errors
-    /// [`BindError`] when an address is taken or not ours.
+    /// Fails if either address is in use or is not local.
     #[crate::boxed]
     pub async fn bind_with(address: SocketAddr, outside: Option<IpAddr>) -> Result<Self, BindError> {
         let mut listener = Self::bind(address).await?;
@@ -216,14 +216,14 @@ impl Listener {
         self
     }
 
-    /// Sets how many HTTP/2 streams one connection may have open; a client's further calls wait.
+    /// Sets the limit on concurrent HTTP/2 streams per connection. A client's further requests wait.
     #[must_use]
     pub const fn with_max_streams(mut self, max_streams: u32) -> Self {
         self.max_streams = max_streams;
         self
     }
 
-    /// Sets where calls run.
+    /// Sets the task in which requests run.
     #[must_use]
     pub fn with_dispatch(mut self, dispatch: Dispatch) -> Self {
         self.dispatch = dispatch;
@@ -248,7 +248,7 @@ impl Listener {
 }
 
 impl ServeOptions {
-    /// TLS only.
+    /// Returns options that accept only TLS.
     #[must_use]
     pub const fn tls(identity: Identity, client_auth: ClientAuth) -> Self {
         Self {
@@ -261,12 +261,14 @@ impl ServeOptions {
     }
 }
 
-/// Serves `router` until the group stops, then gives open connections a moment to end. Requests carry
-/// [`RequestId`], [`ConnectInfo`]`<SocketAddr>`, and [`PeerIdentity`], [`CommonName`] or [`Plaintext`] in their extensions.
-/// An unknown path is a 404 for an HTTP client and UNIMPLEMENTED for a gRPC client, whatever the router's fallback is.
+/// Serves `router` until `tasks` stops, then lets open connections drain.
+///
+/// Requests carry [`RequestId`], [`ConnectInfo`]`<SocketAddr>`, and [`PeerIdentity`], [`CommonName`] or
+/// [`Plaintext`] in their extensions. An unknown path yields 404 for an HTTP client and UNIMPLEMENTED for a
+/// gRPC client, regardless of the router's fallback.
 ///
 /// # Errors
-/// None today; the result lets it be a critical task.
+/// Never fails. The function returns a `Result` so that it can be spawned as a critical task.
 #[crate::boxed]
 pub async fn serve(
     listener: Listener,
@@ -305,7 +307,7 @@ pub async fn serve(
         };
         tasks.spawn("connection", Kind::Background, async move {
             let _slot = slot;
-            // How a connection ends is the client's doing and worth no more than a debug line.
+            // Connection errors are caused by clients, so they are logged only at debug level.
             if let Err(error) = accept(stream, remote, router, &options, port, &stop).await {
                 tracing::debug!(%remote, error = %chain(error.as_ref()), "connection ended");
             }
@@ -316,13 +318,19 @@ pub async fn serve(
 
 type ConnectionError = Box<dyn std::error::Error + Send + Sync>;
 
-/// What a connection needs of its [`Listener`], which must close at the stop while connections drain.
+/// The [`Listener`] settings that a connection needs. They are copied because the listener must close at
+/// shutdown while connections are still draining.
 struct Port {
     data_dir: Option<PathBuf>,
     tls_config: Option<Arc<rustls::ServerConfig>>,
     limits: ConnectionOptions,
 }
 
+/// Authenticates the peer of an accepted connection, then serves the connection.
+///
+/// Certificates are verified only in the handshake, so a long-lived connection is also monitored: it is
+/// dropped at once if the peer's grant is revoked or expires or its host is removed, and shut down gracefully
+/// if its CA is no longer trusted.
 async fn accept(
     stream: TcpStream,
     remote: SocketAddr,
@@ -413,8 +421,8 @@ async fn accept(
     }
 }
 
-/// Ends when the authority behind the peer's certificate is not trusted any more. The peer may have a new certificate by then, so
-/// its connection ends in good order.
+/// Resolves when the CA that issued the peer's certificate is no longer trusted. The peer may have a new
+/// certificate by then, so the caller closes the connection gracefully.
 async fn retirement(identity: &Identity, mut trusted: Vec<String>, chain: &[CertificateDer<'_>]) {
     let shown = UnixTime::now();
     loop {
@@ -426,7 +434,8 @@ async fn retirement(identity: &Identity, mut trusted: Vec<String>, chain: &[Cert
     }
 }
 
-/// Ends when a user's certificate is revoked or expires; never for peers that name no grant.
+/// Resolves when a user's certificate is revoked or expires. Never resolves if the certificate names no
+/// grant.
 async fn revocation(identity: &Identity, grant: Option<&str>, chain: &[CertificateDer<'_>]) {
     const PERIOD: Duration = Duration::from_secs(2);
     let validity = grant.and(chain.first()).and_then(crate::tls::validity);
@@ -438,7 +447,8 @@ async fn revocation(identity: &Identity, grant: Option<&str>, chain: &[Certifica
     }
 }
 
-/// Ends when the peer's machine is removed from the cluster; never for peers that name none.
+/// Resolves when the peer's host is removed from the cluster. Never resolves if the certificate names no
+/// host.
 async fn removal(identity: &Identity, peer: &PeerNames) {
     if peer.machine().is_none() {
         return std::future::pending().await;
@@ -448,6 +458,7 @@ async fn removal(identity: &Identity, peer: &PeerNames) {
     }
 }
 
+/// How the client of a connection was authenticated.
 #[derive(Clone, Debug)]
 enum Peer {
     Plaintext(Option<LoopbackUser>),
@@ -457,6 +468,7 @@ enum Peer {
     External(ExternalClient, Option<CommonName>),
 }
 
+/// Serves HTTP on `stream` until the client closes it or `ending` resolves, then drains in-flight requests.
 async fn drive(
     stream: Box<dyn Stream>,
     remote: SocketAddr,
@@ -501,17 +513,18 @@ async fn drive(
     tokio::pin!(connection);
     let leaving = async {
         ending.await;
-        // Closed before it has begun, a connection takes along a call that is on its way.
+        // Closing a connection before its first request has arrived would lose a request that is already in
+        // transit.
         let _ = tokio::time::timeout_at(young, handler.called.notified()).await;
     };
     tokio::select! {
         ended = run(&mut driver, connection.as_mut()) => return ended,
         () = leaving => connection.as_mut().graceful_shutdown(),
     }
-    // An HTTP/2 client writes while it reads, so closing before it does can cost it a response.
+    // An HTTP/2 client keeps writing while it reads, so closing the socket first can make it lose a response.
     let is_http2 = handler.is_http2.load(Ordering::Relaxed);
     linger.get_or_init(|| if is_http2 { limits.drain } else { HTTP1_LINGER });
-    // Streams that never end by themselves are cut when the time is over.
+    // Streams that never end on their own are aborted when the drain timeout expires.
     tokio::time::timeout(limits.drain, run(&mut driver, connection))
         .await
         .unwrap_or(Ok(()))
@@ -533,6 +546,7 @@ struct Handler {
     remote: SocketAddr,
     peer: Peer,
     direct: Option<unary::Direct>,
+    /// Notified whenever a request arrives.
     called: Notify,
     is_http2: AtomicBool,
 }
@@ -540,7 +554,7 @@ struct Handler {
 impl Handler {
     fn new(router: Router, remote: SocketAddr, peer: Peer, dispatch: &Dispatch) -> Self {
         let direct = match dispatch {
-            // The proxy's requests are of many clients.
+            // The proxy forwards requests from many clients, so its connection cannot have one fixed origin.
             Dispatch::Direct(service) if !forwarded::is_proxy(&peer) => {
                 let mut origin = Extensions::new();
                 note_origin(&mut origin, remote, peer.clone());
@@ -559,7 +573,7 @@ impl Handler {
         }
     }
 
-    /// Boxed, because hyper moves the future several times.
+    /// Returns a boxed future, because hyper moves it several times.
     fn handle(
         self: Arc<Self>,
         request: Request<Incoming>,
@@ -586,6 +600,7 @@ impl Handler {
     }
 }
 
+/// Routes one request inside its tracing span, and adds the request id to the response.
 async fn answer(router: Router, request: Request<Body>, remote: SocketAddr, peer: Peer) -> Response {
     let (parts, body) = request.into_parts();
     let (body, unread) = unread::ReadOnDemand::wrap(body);
@@ -606,7 +621,8 @@ async fn answer(router: Router, request: Request<Body>, remote: SocketAddr, peer
     if let Some(error) = response.extensions_mut().remove::<ApiError>() {
         response = span.in_scope(|| finish_error(response, &error, &id));
     }
-    // Every read and write of the store is a gRPC call, so there a generated id is sent only with errors.
+    // Every Chainfire read and write is a gRPC call, so to keep those cheap a generated id is sent only with
+    // gRPC errors.
     let send_id = !grpc || response.headers().contains_key("grpc-status");
     if let Some(value) = echo.or_else(|| send_id.then(|| HeaderValue::from_str(&id).ok())?) {
         response.headers_mut().insert(REQUEST_ID, value);
@@ -628,7 +644,7 @@ async fn route(router: Router, request: Request<Body>, grpc: bool) -> Response {
     unknown_path::for_http(&method, &uri, response)
 }
 
-/// Records who the client is.
+/// Adds the client's address and identity to `extensions`.
 fn note_origin(extensions: &mut Extensions, remote: SocketAddr, peer: Peer) {
     extensions.insert(ConnectInfo(remote));
     match peer {
@@ -653,7 +669,7 @@ fn note_origin(extensions: &mut Extensions, remote: SocketAddr, peer: Peer) {
     }
 }
 
-/// An id that no other process and no other request of this one has: a random part made once, and a number.
+/// Generates a unique request id from a random per-process prefix and a counter.
 fn next_id() -> String {
     static PROCESS: LazyLock<uuid::Uuid> = LazyLock::new(uuid::Uuid::now_v7);
     static NEXT: AtomicU64 = AtomicU64::new(1);
@@ -664,7 +680,7 @@ fn next_id() -> String {
     )
 }
 
-/// Writes the request's id into an error answer and logs the cause, once.
+/// Adds the request id to an error response and logs the error. This is the only place where it is logged.
 fn finish_error(response: Response, error: &ApiError, id: &str) -> Response {
     if matches!(error.kind, ErrorKind::Internal | ErrorKind::DataLoss) {
         tracing::error!(error = %chain(error), "the request failed");
@@ -677,7 +693,7 @@ fn finish_error(response: Response, error: &ApiError, id: &str) -> Response {
     Response::from_parts(parts, Body::from(body))
 }
 
-/// The client's id, if it is safe for logs: a plain token of at most 64 bytes.
+/// Returns the request id that the client sent, if it is safe to log: a plain token of at most 64 bytes.
 fn request_id<B>(request: &Request<B>) -> Option<String> {
     let given = request.headers().get(REQUEST_ID)?.to_str().ok()?;
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.' | b':');

@@ -1,4 +1,6 @@
-//! Unix sockets in folders of any depth: a socket's path has at most 107 bytes, but through its folder's handle any folder will do.
+//! Unix sockets in directories of any depth.
+//!
+//! A socket path is limited to 107 bytes. Addressing the directory through `/proc/self/fd` avoids that limit.
 
 #[cfg(target_os = "linux")]
 use std::fs::File;
@@ -15,7 +17,8 @@ use tokio::net::{UnixListener, UnixStream};
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
-/// A short path to the same place, good while the handle is open.
+/// Opens the parent directory of `path` and returns it with a short equivalent path, which is valid while the
+/// directory stays open.
 #[cfg(target_os = "linux")]
 fn shortened(path: &Path) -> io::Result<(File, std::path::PathBuf)> {
     let folder = File::open(path.parent().unwrap_or(Path::new("/")))?;
@@ -24,31 +27,22 @@ fn shortened(path: &Path) -> io::Result<(File, std::path::PathBuf)> {
 }
 
 /// Connects to the socket at `path`.
-///
-/// # Errors
-/// What the system says.
 #[cfg(target_os = "linux")]
 pub async fn connect(path: &Path) -> io::Result<UnixStream> {
     let (_folder, short) = shortened(path)?;
     UnixStream::connect(short).await
 }
 
-/// Nodes, and so their sockets, exist only on Linux.
-///
-/// # Errors
-/// Always.
+/// Always fails: nodes, and therefore their sockets, exist only on Linux.
 #[cfg(not(target_os = "linux"))]
 pub async fn connect(_path: &Path) -> io::Result<tokio::io::Empty> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
-/// Listens at `path`, in the place of a socket that an earlier process has left there.
-///
-/// # Errors
-/// What the system says.
+/// Listens at `path`, replacing any socket that an earlier process left there.
 #[cfg(target_os = "linux")]
 pub fn bind(path: &Path) -> io::Result<UnixListener> {
     let (_folder, short) = shortened(path)?;
-    let _absent = std::fs::remove_file(path);
+    let _ = std::fs::remove_file(path);
     UnixListener::bind(short)
 }

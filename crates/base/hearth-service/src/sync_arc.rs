@@ -1,8 +1,9 @@
 //! An `Arc` for a service's shared state that keeps compile times short.
 //!
-//! The compiler proves that a handler's future is `Send` by walking every type that the future holds, and it does so
-//! again for each handler. A service's state reaches thousands of types, so these proofs took three quarters of the time to
-//! check a server crate. [`SyncArc`] asks for the proof once, in [`SyncArc::new`].
+//! The compiler proves that a handler's future is `Send` by walking every type that the future holds, and
+//! repeats this for each handler. A service's state reaches thousands of types, so with a plain `Arc` these
+//! proofs take three quarters of the time needed to check a server crate. [`SyncArc`] requires the proof only
+//! once, in [`SyncArc::new`].
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -25,7 +26,6 @@ unsafe impl<T> Send for SyncArc<T> {}
 unsafe impl<T> Sync for SyncArc<T> {}
 
 impl<T: Send + Sync> SyncArc<T> {
-    /// Shares `value`.
     pub fn new(value: T) -> Self {
         Self {
             value: Arc::new(value),

@@ -1,14 +1,15 @@
 //! Supervised tasks and ordered shutdown.
 //!
-//! Every spawned task has a name and a [`Kind`]; the kind says what its end means for the process:
+//! Every spawned task has a name and a [`Kind`], which determines what happens when the task exits:
 //!
 //! ```text
 //!              ends or fails while running        shutdown begins
 //! Critical     the process stops with the error   waits for it, up to the grace period
 //! Background   an error is logged                 waits for it, up to the grace period
 //! ```
-//! What the tasks of a group need to end their work in good order runs in its [foundation](Tasks::foundation), which is
-//! asked to stop when all of them have ended.
+//!
+//! Tasks that the others need while they shut down run in the group's [dependency group](Tasks::foundation),
+//! which is stopped only after all the others have exited.
 
 use std::error::Error;
 use std::future::Future;
@@ -22,37 +23,32 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// What a task may fail with.
+/// The error type of a task.
 pub type TaskError = Box<dyn Error + Send + Sync>;
 
 /// What a role's `run` returns. An `async fn` would be compiled again in every program and test that calls it, with all
 /// the tasks that it spawns; a boxed future is compiled once, in the role's crate.
 pub type RoleFuture<E> = std::pin::Pin<Box<dyn Future<Output = Result<(), E>> + Send>>;
 
-/// What the end of a task means.
+/// Determines what happens when a task exits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// The process is of no use without it: its failure or early end stops the process.
+    /// The process cannot work without the task. Its failure or early exit stops the process.
     Critical,
-    /// The process goes on without it; a failure is logged.
+    /// The process keeps running without the task. A failure is logged.
     Background,
 }
 
-/// The critical task that ended the process.
+/// The failure that stopped the process.
 #[derive(Debug, thiserror::Error)]
 pub enum TaskFailure {
-    /// It returned an error.
+    /// A critical task returned an error.
     #[error("`{task}` failed")]
-    Failed {
-        /// Name of the task.
-        task: &'static str,
-        /// Its error.
-        source: TaskError,
-    },
-    /// It returned although it should run until the stop.
+    Failed { task: &'static str, source: TaskError },
+    /// A critical task returned before shutdown began.
     #[error("`{0}` ended unexpectedly")]
     Ended(&'static str),
-    /// It panicked; the message is in the log.
+    /// A critical task panicked. The panic message is in the log.
     #[error("`{0}` panicked")]
     Panicked(&'static str),
     /// The process could not listen for signals.
@@ -66,7 +62,7 @@ struct Inner {
     tracker: TaskTracker,
     failure: Arc<Mutex<Option<TaskFailure>>>,
     foundation: OnceLock<Tasks>,
-    /// Of a foundation: the stop of the group that stands on it.
+    /// Set only in a dependency group: the stop token of the group that depends on it.
     above: Option<CancellationToken>,
 }
 
@@ -75,14 +71,14 @@ struct Inner {
 pub struct Tasks(Arc<Inner>);
 
 impl Tasks {
-    /// An empty group.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// The group that the tasks of this one stand on: it is asked to stop when they have all ended, within the same
-    /// grace period. The failure of a critical task there stops both.
+    /// Returns the group for the tasks that this group's tasks depend on. It is stopped after all of this
+    /// group's tasks have exited, within the same grace period. If a critical task in it fails, both groups
+    /// stop.
     #[must_use]
     pub fn foundation(&self) -> Self {
         let foundation = self.0.foundation.get_or_init(|| {
@@ -95,7 +91,7 @@ impl Tasks {
         foundation.clone()
     }
 
-    /// Runs `future` until it ends. It should return soon after [`Tasks::stopping`] resolves.
+    /// Spawns `future` as a supervised task. It should return soon after [`Tasks::stopping`] resolves.
     pub fn spawn<F>(&self, name: &'static str, kind: Kind, future: F)
     where
         F: Future<Output = Result<(), TaskError>> + Send + 'static,
@@ -112,6 +108,7 @@ impl Tasks {
         });
     }
 
+    /// Handles a task's exit. If the task was critical, records the first failure and stops the group.
     fn ended(&self, name: &'static str, kind: Kind, outcome: std::thread::Result<Result<(), TaskError>>) {
         let failure = match (outcome, kind) {
             (Ok(Ok(())), Kind::Critical) if !self.is_stopping() => TaskFailure::Ended(name),
@@ -143,13 +140,13 @@ impl Tasks {
         self.0.stop.cancelled().await;
     }
 
-    /// True once the group was asked to stop.
+    /// Returns whether the group has been asked to stop.
     #[must_use]
     pub fn is_stopping(&self) -> bool {
         self.0.stop.is_cancelled()
     }
 
-    /// Asks every task to end.
+    /// Asks every task to stop.
     pub fn stop(&self, why: &str) {
         if !self.is_stopping() {
             tracing::info!(why, "stopping");
@@ -157,7 +154,8 @@ impl Tasks {
         self.0.stop.cancel();
     }
 
-    /// Waits until all tasks have ended, and then those of the foundation, at most `grace`. True when all have.
+    /// Waits up to `grace` for all tasks to exit, then stops the dependency group and waits for it within the
+    /// same limit. Returns whether all tasks exited in time.
     pub async fn finished(&self, grace: Duration) -> bool {
         let all = async {
             self.ended_all().await;
@@ -174,11 +172,11 @@ impl Tasks {
         self.0.tracker.wait().await;
     }
 
-    /// Waits for SIGTERM, SIGINT or the failure of a critical task, then stops the group and waits `grace` for it. A
-    /// second signal cuts the wait short.
+    /// Waits for SIGTERM, SIGINT or the failure of a critical task, then stops the group and waits up to
+    /// `grace` for its tasks. A second signal ends the wait early.
     ///
     /// # Errors
-    /// The failure of the critical task that ended the process.
+    /// Returns the failure of the critical task that stopped the process.
     #[cfg(unix)]
     #[crate::boxed]
     pub async fn run_until_signal(&self, grace: Duration) -> Result<(), TaskFailure> {
@@ -205,7 +203,7 @@ impl Tasks {
     }
 }
 
-/// An error and all its sources in one line.
+/// Formats an error and all its sources as one line.
 #[must_use]
 pub fn chain(error: &(dyn Error + 'static)) -> String {
     let mut text = error.to_string();
@@ -261,7 +259,7 @@ mod tests {
         tasks.spawn("work", Kind::Critical, async move {
             work.stopping().await;
             tokio::task::yield_now().await;
-            assert!(!base.is_stopping(), "it is still needed");
+            assert!(!base.is_stopping(), "the dependency group stopped too early");
             Ok(())
         });
         let base = foundation.clone();

@@ -1,4 +1,4 @@
-//! Logging: one initialisation for every server.
+//! Logging setup shared by all servers.
 
 use std::sync::OnceLock;
 
@@ -8,7 +8,8 @@ use crate::config::ServiceConfig;
 
 static BEFORE_WRITE: OnceLock<Box<dyn Fn() + Send + Sync>> = OnceLock::new();
 
-/// Calls `hook` before each log line is written. It must not log. A second call in one process changes nothing.
+/// Registers `hook` to run before each log line is written. The hook must not log. Only the first call in a
+/// process has an effect.
 pub fn before_write(hook: Box<dyn Fn() + Send + Sync>) {
     let _ = BEFORE_WRITE.set(hook);
 }
@@ -20,8 +21,8 @@ fn writer() -> std::io::Stderr {
     std::io::stderr()
 }
 
-/// Sends logs to standard error, one line an event, filtered by `log_level`. A filter that does not parse falls back
-/// to `info` and says so. A second call in one process changes nothing.
+/// Sends logs to standard error, one line per event, filtered by `log_level`. An invalid filter falls back to
+/// `info` with a warning. Only the first call in a process has an effect.
 pub fn init(service: &ServiceConfig) {
     let (filter, complaint) = match EnvFilter::try_new(&service.log_level) {
         Ok(filter) => (filter, None),
@@ -31,7 +32,7 @@ pub fn init(service: &ServiceConfig) {
         .with_env_filter(filter)
         .with_writer(writer)
         .with_ansi(false)
-        // Reporting a failed write to the same full disk would panic.
+        // If a log write fails, for example on a full disk, reporting that to the same stream would panic.
         .log_internal_errors(false)
         .with_target(true)
         .try_init()

@@ -1,7 +1,8 @@
-//! TLS identities: our own certificate, the authorities that we trust, and who the peer is.
+//! TLS identities: this process's certificate, the trusted CAs, and the identity of a peer.
 //!
-//! Files are looked at again once per [`RECHECK`] when a connection is made, so a renewed certificate is used
-//! without a restart; a file that cannot be read leaves the old one in use and is logged.
+//! When an identity is used, its files are checked for changes at most once per [`RECHECK`], so a renewed
+//! certificate takes effect without a restart. If a file cannot be read, the error is logged and the old
+//! certificate stays in use.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -24,10 +25,10 @@ use crate::grants::RevokedGrants;
 use crate::incarnation::{Incarnation, SameIncarnation};
 use crate::machines::{self, PeerNames};
 
-/// How often the files are looked at again, at most.
+/// Interval between checks for changed certificate files.
 pub const RECHECK: Duration = Duration::from_secs(5);
 
-/// Who the peer of a connection is, from its verified certificate.
+/// The SPIFFE identity of a connection's peer, taken from its verified certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct PeerIdentity {
     /// Trust domain of the identity, for example `hearth.internal`.
@@ -36,63 +37,48 @@ pub struct PeerIdentity {
     pub path: String,
 }
 
-/// The subject's common name of a verified certificate that carries no [`PeerIdentity`]. Only listeners that ask for
-/// such certificates let them in ([`crate::server::ServeOptions::common_names`]).
+/// The subject common name of a verified certificate that has no [`PeerIdentity`]. Listeners accept such
+/// certificates only if they enable [`crate::server::ServeOptions::common_names`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct CommonName(pub String);
 
-/// Marks a request that came in plain text, which only listeners that allow it accept.
+/// Marks a request that arrived without TLS. Only listeners that allow plain text accept such requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Plaintext;
 
-/// Whether clients must show a certificate.
+/// Whether clients must present a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClientAuth {
-    /// No connection without one.
+    /// Connections without a client certificate are rejected.
     Required,
-    /// People come without one; one that is shown must be valid.
+    /// Clients may omit the certificate, as users do. A certificate that is presented must be valid.
     Optional,
 }
 
-/// Why an identity could not be used.
+/// An error loading a TLS identity.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
     /// A PEM file is missing or malformed.
     #[error("cannot read `{path}`; `hearth cluster init` creates it")]
     File {
-        /// The file.
         path: PathBuf,
-        /// What is wrong with it.
         source: rustls::pki_types::pem::Error,
     },
-    /// The certificate and the key do not belong together, or an authority is not usable.
+    /// The certificate does not match the key, or a CA certificate is unusable.
     #[error("the certificate `{path}` cannot be used")]
-    Certificate {
-        /// The certificate.
-        path: PathBuf,
-        /// The library's reason.
-        source: rustls::Error,
-    },
-    /// The library refuses its own defaults.
+    Certificate { path: PathBuf, source: rustls::Error },
+    /// rustls rejected its default configuration.
     #[error("TLS cannot be set up")]
     Setup(#[source] rustls::Error),
-    /// The list of machines that were removed cannot be read.
+    /// The list of hosts that were removed from the cluster cannot be read.
     #[error("cannot read `{path}`, the list of machines that were removed")]
-    Refused {
-        /// The file.
-        path: PathBuf,
-        /// What the system said.
-        source: std::io::Error,
-    },
+    Refused { path: PathBuf, source: std::io::Error },
     /// The certificate has no identity.
     #[error("the certificate `{path}` carries no spiffe:// identity")]
-    NoIdentity {
-        /// The certificate.
-        path: PathBuf,
-    },
+    NoIdentity { path: PathBuf },
 }
 
-/// Our certificate, key and trusted authorities. Clones share the state.
+/// This process's certificate, key and trusted CAs. Clones share the state.
 #[derive(Clone, Debug)]
 pub struct Identity(Arc<Shared>);
 
@@ -100,10 +86,12 @@ pub struct Identity(Arc<Shared>);
 struct Shared {
     files: TlsConfig,
     loaded: ArcSwap<Loaded>,
+    /// The time of the last check for changes, and the files' modification times at the last successful load.
     checked: Mutex<(Instant, Vec<Option<SystemTime>>)>,
     revoked_grants: RevokedGrants,
 }
 
+/// Everything derived from one version of the files. It is replaced as a whole on reload.
 #[derive(Debug)]
 struct Loaded {
     own: PeerIdentity,
@@ -113,6 +101,7 @@ struct Loaded {
     server_required: Arc<ServerConfig>,
     server_optional: Arc<ServerConfig>,
     client: Arc<ClientConfig>,
+    /// Hosts that were removed from the cluster. Their certificates are rejected.
     refused: BTreeSet<String>,
     issuer: String,
     trusted: Vec<String>,
@@ -120,10 +109,7 @@ struct Loaded {
 }
 
 impl Identity {
-    /// Reads the three files.
-    ///
-    /// # Errors
-    /// [`TlsError`] naming the file at fault.
+    /// Loads the CA, certificate and key files.
     pub fn load(files: &TlsConfig) -> Result<Self, TlsError> {
         let loaded = Loaded::read(files)?;
         let checked = Mutex::new((Instant::now(), modification_times(files)));
@@ -135,51 +121,52 @@ impl Identity {
         })))
     }
 
-    /// Our own identity.
+    /// Returns the identity in this process's certificate.
     #[must_use]
     pub fn own(&self) -> PeerIdentity {
         self.current().own.clone()
     }
 
-    /// The names and addresses in our own certificate.
+    /// Returns the names and addresses in this process's certificate.
     #[must_use]
     pub fn names(&self) -> PeerNames {
         self.current().names.clone()
     }
 
-    /// The restore that our cluster came from; `None` if it was never restored.
+    /// Returns the restore that this cluster was created by, or `None` if the cluster was never restored.
     #[must_use]
     pub fn incarnation(&self) -> Option<Incarnation> {
         Incarnation::of(&self.current().names)
     }
 
-    /// Whether our cluster is a restore drill, which must change nothing outside its own machines.
+    /// Returns whether this cluster is a restore drill, which must not change anything outside its own hosts.
     #[must_use]
     pub fn is_drill(&self) -> bool {
         self.incarnation()
             .is_some_and(|incarnation| incarnation.is_drill())
     }
 
-    /// From when until when our certificate is valid.
+    /// Returns the start and end of the certificate's validity period.
     #[must_use]
     pub fn validity(&self) -> (SystemTime, SystemTime) {
         let loaded = self.current();
         (loaded.not_before, loaded.not_after)
     }
 
-    /// The name of the authority that has signed our certificate.
+    /// Returns the name of the CA that signed the certificate.
     #[must_use]
     pub fn issuer(&self) -> String {
         self.current().issuer.clone()
     }
 
-    /// The names of the authorities that we trust.
+    /// Returns the names of the trusted CAs.
     #[must_use]
     pub fn trusted(&self) -> Vec<String> {
         self.current().trusted.clone()
     }
 
-    /// Whether the authorities that are trusted now vouch for what a client showed at `shown`.
+    /// Returns whether the client certificate `chain` verifies against the currently trusted CAs. Validity
+    /// periods are checked as of `shown`.
     pub(crate) fn vouches_for(&self, chain: &[CertificateDer<'_>], shown: UnixTime) -> bool {
         let clients = &self.current().clients;
         chain
@@ -193,7 +180,8 @@ impl Identity {
         &self.0.files
     }
 
-    /// For accepting one connection; ask again for each, so that renewed certificates come into use.
+    /// Returns the configuration for accepting a connection. Call this for each connection, so that renewed
+    /// certificates take effect.
     #[must_use]
     pub fn server_config(&self, client_auth: ClientAuth) -> Arc<ServerConfig> {
         let loaded = self.current();
@@ -203,13 +191,15 @@ impl Identity {
         }
     }
 
-    /// For making one connection; ask again for each.
+    /// Returns the configuration for opening a connection. Call this for each connection, so that renewed
+    /// certificates take effect.
     #[must_use]
     pub fn client_config(&self) -> Arc<ClientConfig> {
         self.current().client.clone()
     }
 
-    /// Whether a peer's certificate was given to a machine that was removed from the cluster since.
+    /// Returns whether the peer's certificate was issued to a host that has since been removed from the
+    /// cluster.
     #[must_use]
     pub fn refuses(&self, peer: &PeerNames) -> bool {
         peer.machine()
@@ -227,7 +217,8 @@ impl Identity {
 
     fn refresh(&self) {
         let mut checked = self.0.checked.lock().unwrap_or_else(PoisonError::into_inner);
-        // Once per tick of the clock, so that a task which wakes on the tick finds the files as they are then.
+        // Check once per wall-clock tick rather than per elapsed interval, so that a task that wakes on the
+        // tick sees the current files.
         if checked.0.elapsed() + crate::clock::until_tick(crate::clock::since_epoch(), RECHECK) < RECHECK {
             return;
         }
@@ -243,7 +234,8 @@ impl Identity {
                 self.0.loaded.store(Arc::new(loaded));
                 checked.1 = times;
             }
-            // Left as unread, so that the next look tries again: the files may be half-way replaced.
+            // The stored modification times stay unchanged, so the next check retries. The files may be only
+            // partly replaced.
             Err(error) => tracing::warn!(error = %crate::tasks::chain(&error), "keeping the old certificate"),
         }
     }
@@ -261,10 +253,7 @@ fn modification_times(files: &TlsConfig) -> Vec<Option<SystemTime>> {
     .collect()
 }
 
-/// The authorities in a PEM file.
-///
-/// # Errors
-/// [`TlsError`] when the file has none that can be used.
+/// Loads the CA certificates from a PEM file. Fails if the file has none, or one that is unusable.
 pub fn roots(path: &std::path::Path) -> Result<RootCertStore, TlsError> {
     let file = |source| TlsError::File {
         path: path.to_owned(),
@@ -289,10 +278,8 @@ fn provider() -> Arc<rustls::crypto::CryptoProvider> {
     Arc::new(rustls::crypto::aws_lc_rs::default_provider())
 }
 
-/// A client without a certificate of its own that trusts the authorities in `ca`: what people's tools use.
-///
-/// # Errors
-/// [`TlsError`] when the file has no usable authority.
+/// Builds a client configuration without a client certificate that trusts the CAs in `ca`. User-facing tools
+/// use it.
 pub fn anonymous_client_config(ca: &std::path::Path) -> Result<ClientConfig, TlsError> {
     let failed = |source| TlsError::Certificate {
         path: ca.to_owned(),
@@ -390,7 +377,8 @@ impl Loaded {
     }
 }
 
-/// The identity in a certificate: its first `spiffe://` URI. The caller must have verified the certificate.
+/// Returns the identity in a certificate, which is its first `spiffe://` URI. The caller must have verified
+/// the certificate.
 #[must_use]
 pub fn peer_identity(cert: &CertificateDer<'_>) -> Option<PeerIdentity> {
     let (_, parsed) = X509Certificate::from_der(cert).ok()?;
@@ -407,7 +395,7 @@ pub fn peer_identity(cert: &CertificateDer<'_>) -> Option<PeerIdentity> {
     })
 }
 
-/// The subject's common name in a certificate. The caller must have verified the certificate.
+/// Returns the subject common name of a certificate. The caller must have verified the certificate.
 #[must_use]
 pub fn common_name(cert: &CertificateDer<'_>) -> Option<CommonName> {
     let (_, parsed) = X509Certificate::from_der(cert).ok()?;
@@ -415,13 +403,14 @@ pub fn common_name(cert: &CertificateDer<'_>) -> Option<CommonName> {
     (!name.is_empty()).then_some(CommonName(name))
 }
 
-/// Its common name; empty when it has none.
+/// Returns the common name in `name`, or an empty string if it has none.
 pub(crate) fn name_of(name: &X509Name<'_>) -> String {
     let common = name.iter_common_name().next().and_then(|name| name.as_str().ok());
     common.unwrap_or_default().to_owned()
 }
 
-/// Whether a certificate claims any URI of its own: then its common name stands for nothing.
+/// Returns whether a certificate has any URI name, in which case its common name must not be used as an
+/// identity. A certificate that cannot be parsed counts as having one.
 fn has_uri(cert: &CertificateDer<'_>) -> bool {
     let Ok((_, parsed)) = X509Certificate::from_der(cert) else {
         return true;
@@ -437,7 +426,7 @@ fn has_uri(cert: &CertificateDer<'_>) -> bool {
     }
 }
 
-/// The common name of a certificate that has no identity, not even a malformed one.
+/// Returns the common name of a certificate that has no URI identity, not even a malformed one.
 pub(crate) fn bare_common_name(cert: &CertificateDer<'_>) -> Option<CommonName> {
     if has_uri(cert) { None } else { common_name(cert) }
 }
@@ -453,7 +442,7 @@ pub(crate) fn validity(cert: &CertificateDer<'_>) -> Option<(SystemTime, SystemT
     ))
 }
 
-/// The name to verify a server's certificate against, from `host` of `host:port`.
+/// Converts the `host` part of `host:port` to the name that the server's certificate is verified against.
 pub(crate) fn server_name(host: &str) -> Option<ServerName<'static>> {
     match host.trim_matches(['[', ']']).parse::<IpAddr>() {
         Ok(ip) => Some(ServerName::IpAddress(ip.into())),

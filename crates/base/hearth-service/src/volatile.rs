@@ -1,9 +1,9 @@
-//! Directories whose contents the system deletes by itself.
+//! Detects directories whose contents the operating system deletes automatically.
 
 use std::fmt;
 use std::path::{Component, Path, PathBuf};
 
-/// Why a directory does not keep its contents, from the least to the most short-lived.
+/// The reason why a directory loses its contents, ordered from the longest-lived to the shortest-lived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Volatility {
     /// `/var/tmp`, where systemd-tmpfiles deletes old files unless they have the sticky bit.
@@ -29,20 +29,22 @@ impl fmt::Display for Volatility {
 }
 
 impl Volatility {
-    /// The volatility of `directory`, which need not exist. Follows symbolic links, so it blocks while a network file system hangs.
+    /// Returns the volatility of `directory`, which need not exist. Follows symbolic links, so it blocks
+    /// while a network file system hangs.
     #[must_use]
     pub fn of(directory: &Path) -> Option<Self> {
         classify(&resolve(directory), &mount_table()).map(|(volatility, _)| volatility)
     }
 
-    /// The same, but `None` if the cluster's `data_dir` lasts no longer: a throwaway cluster in `/tmp` may keep everything there.
+    /// Like [`Self::of`], but returns `None` if the cluster's `data_dir` is on the same device and at least
+    /// as volatile. A throwaway cluster in `/tmp` may store everything there.
     #[must_use]
     pub fn relative_to(directory: &Path, data_dir: &Path) -> Option<Self> {
         relative(&resolve(directory), &resolve(data_dir), &mount_table())
     }
 }
 
-/// The absolute form of a path that need not exist, without symbolic links.
+/// Makes a path absolute and resolves its symbolic links. The path need not exist.
 #[must_use]
 pub fn resolve(path: &Path) -> PathBuf {
     let absolute = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
@@ -59,7 +61,7 @@ pub fn resolve(path: &Path) -> PathBuf {
     resolved
 }
 
-/// Without `/proc`, only paths are judged.
+/// Reads the mount table. Without `/proc` it is empty, and directories are classified by their path alone.
 fn mount_table() -> String {
     String::from_utf8_lossy(&std::fs::read("/proc/self/mountinfo").unwrap_or_default()).into_owned()
 }
@@ -83,17 +85,17 @@ fn parse_mount(line: &str) -> Option<Mount<'_>> {
     })
 }
 
-/// The volatility of a resolved path, and its device.
+/// Returns the volatility of a resolved path and the device that holds it.
 fn classify<'a>(path: &Path, mounts: &'a str) -> Option<(Volatility, &'a str)> {
     let above = mounts
         .lines()
         .filter_map(parse_mount)
         .filter(|mount| path.starts_with(&mount.point));
-    // Of several mounts at one point, the last is on top.
+    // If several mounts share a mount point, the last one is visible. `max_by_key` returns the last maximum.
     let mount = above
         .max_by_key(|mount| mount.point.as_os_str().len())
         .unwrap_or_default();
-    // Cleaning does not enter a file system that is mounted further down.
+    // The cleanup of a temporary directory does not descend into file systems mounted below it.
     let is_cleaned_with = |top: &str| path.starts_with(top) && Path::new(top).starts_with(&mount.point);
     let rules = [
         (mount.root.contains("/systemd-private-"), Volatility::Private),

@@ -1,4 +1,4 @@
-//! A real listener and real connections over TLS and plain text.
+//! End-to-end tests of the listener with real TLS and plain-text connections.
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
@@ -83,6 +83,8 @@ async fn start(server: Identity, tasks: &Tasks) -> SocketAddr {
     address
 }
 
+/// Sends a GET request and returns the response's status, headers and body. `expect` is the identity that the
+/// server must have.
 async fn ask(
     address: SocketAddr,
     path: &str,
@@ -227,7 +229,8 @@ async fn any_request_id_is_echoed_but_only_a_plain_one_is_logged() {
     assert!(tasks.finished(Duration::from_secs(10)).await);
 }
 
-/// The status of a call whose server reads the request, sends GOAWAY with `last_stream` and closes the connection.
+/// Returns the status of a call whose server reads the request, sends GOAWAY with `last_stream` and closes
+/// the connection.
 async fn after_go_away(last_stream: u8) -> tonic::Status {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
@@ -295,7 +298,7 @@ async fn a_renewed_certificate_is_signed_for_the_key_of_the_request_only() {
     std::fs::write(&files.key, other.key_pem).unwrap();
     assert!(
         Identity::load(&files).is_err(),
-        "a certificate was taken with a key that is not its own"
+        "a certificate was accepted with a mismatched key"
     );
 }
 
@@ -319,7 +322,7 @@ async fn a_body_that_nobody_reads_does_not_cost_the_answer() {
             .map(|chunk| Ok::<_, std::io::Error>(bytes::Bytes::from(chunk)));
         let body = futures::stream::iter(chunks);
         let body = if slow {
-            // Sends a little and never ends.
+            // This body sends a few bytes and never ends.
             axum::body::Body::from_stream(futures::StreamExt::chain(body, futures::stream::pending()))
         } else {
             axum::body::Body::from_stream(body)
@@ -397,7 +400,8 @@ async fn no_call_is_sent_on_a_connection_that_the_server_never_serves() {
     let address = listener.local_addr().unwrap().to_string();
     let channel = channel(&address, None, &ChannelOptions::default()).unwrap();
     let mut client = tonic_health::pb::health_client::HealthClient::new(channel);
-    // A reset with unread data, as for a connection in the queue of a listener that closes.
+    // Closing with unread data sends a reset, which is what a queued connection gets when its listener
+    // closes.
     let reset = async {
         let (stream, _) = listener.accept().await.unwrap();
         stream.readable().await.unwrap();
@@ -411,7 +415,7 @@ async fn no_call_is_sent_on_a_connection_that_the_server_never_serves() {
     assert!(hearth_service::client::never_sent(&status), "{status:?}");
 }
 
-/// As with a server that has bound its port and still replays its log.
+/// Simulates a server that has bound its port but is still replaying its log.
 #[tokio::test]
 async fn a_call_whose_connection_times_out_is_safe_to_retry() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();

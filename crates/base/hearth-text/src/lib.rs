@@ -1,34 +1,37 @@
-//! Text files as editors and shells save them: UTF-8 with or without a byte order mark, or UTF-16.
+//! Decodes text files in the encodings that editors and shells produce: UTF-8 with or without a byte order
+//! mark, and UTF-16.
 //!
-//! What it does not know: files, size limits, line endings, or what a text means.
+//! This crate does not handle files, size limits or line endings, and does not interpret the text.
 //!
-//! Entry points: [`decode_text`]; [`decode_with`] for formats that allow other bytes.
+//! Entry points: [`decode_text`], and [`decode_with`] for formats that allow bytes that are not UTF-8.
 //!
-//! Invariants: every reader of users' text decodes it here, and no byte is dropped or replaced unless the caller asks for it.
+//! Invariants: all user-supplied text is decoded here, and no byte is dropped or replaced unless the caller
+//! requests it.
 
-/// The byte order mark, once decoded.
+/// The byte order mark as a decoded character.
 pub const BOM: char = '\u{feff}';
 
-/// Why bytes are not text.
+/// An error decoding bytes as text.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EncodingError {
-    /// Another character set, or binary data.
+    /// The input uses another character set, or is binary data.
     #[error("line {line} is not valid UTF-8; save the file as UTF-8")]
     NotUtf8 {
-        /// The first such line, from 1.
+        /// The 1-based number of the first invalid line.
         line: usize,
     },
-    /// UTF-16 that is cut or mixed with something else.
+    /// The input is UTF-16, but truncated or mixed with other data.
     #[error("it is damaged UTF-16; save the file as UTF-8")]
     Utf16 {
-        /// The line of the first invalid unit, from 1.
+        /// The 1-based number of the line with the first invalid code unit.
         line: usize,
     },
-    /// A format that is recognised and not read.
+    /// The input is in a recognised but unsupported format.
     #[error("it is {0}, not plain text; save its content as a UTF-8 text file")]
     Format(&'static str),
 }
 
+/// Magic numbers of unsupported formats, with their names for the error message.
 const OTHER_FORMATS: [(&[u8], &str); 8] = [
     (b"\xff\xfe\0\0", "UTF-32"),
     (b"\0\0\xfe\xff", "UTF-32"),
@@ -40,10 +43,7 @@ const OTHER_FORMATS: [(&[u8], &str); 8] = [
     (b"{\\rtf", "rich text (RTF)"),
 ];
 
-/// Decodes a text file. The result has no byte order mark.
-///
-/// # Errors
-/// When it is neither UTF-8 nor UTF-16.
+/// Decodes UTF-8 or UTF-16 text and strips the byte order mark. Fails for any other encoding.
 pub fn decode_text(bytes: &[u8]) -> Result<String, EncodingError> {
     decode_with(bytes, |text, _| {
         Err(EncodingError::NotUtf8 {
@@ -52,10 +52,11 @@ pub fn decode_text(bytes: &[u8]) -> Result<String, EncodingError> {
     })
 }
 
-/// As [`decode_text`], but `other` is called with the text so far for each byte that is not UTF-8.
+/// Like [`decode_text`], but calls `other` with the text decoded so far for each byte that is not valid
+/// UTF-8.
 ///
 /// # Errors
-/// For damaged UTF-16 and formats that are not text, and when `other` fails.
+/// Fails for invalid UTF-16, for unsupported formats, and if `other` fails.
 pub fn decode_with(
     bytes: &[u8],
     other: fn(&mut String, u8) -> Result<(), EncodingError>,
@@ -63,7 +64,7 @@ pub fn decode_with(
     if let Some((_, format)) = OTHER_FORMATS.iter().find(|(magic, _)| bytes.starts_with(magic)) {
         return Err(EncodingError::Format(format));
     }
-    // Without a byte order mark, UTF-16 shows in the zero half of its first character.
+    // Without a byte order mark, UTF-16 is recognised by the zero byte in its first (ASCII) character.
     let mut text = match bytes {
         [0xff, 0xfe, ..] | [1..=0x7f, 0, ..] => utf16(bytes, u16::from_le_bytes)?,
         [0xfe, 0xff, ..] | [0, 1..=0x7f, ..] => utf16(bytes, u16::from_be_bytes)?,
@@ -83,10 +84,11 @@ pub fn decode_with(
     Ok(text)
 }
 
-/// As [`decode_text`], but bytes that are not UTF-8 become U+FFFD. For formats in which they can only be in comments.
+/// Like [`decode_text`], but replaces bytes that are not valid UTF-8 with U+FFFD. Intended for formats in
+/// which such bytes can occur only in comments.
 ///
 /// # Errors
-/// For damaged UTF-16 and formats that are not text.
+/// Fails for invalid UTF-16 and for unsupported formats.
 pub fn decode_lossy(bytes: &[u8]) -> Result<String, EncodingError> {
     decode_with(bytes, |text, _| {
         text.push(char::REPLACEMENT_CHARACTER);

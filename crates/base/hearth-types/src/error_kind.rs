@@ -4,36 +4,36 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// What kind of failure a caller sees. Closed: services map their own errors to one of these, and
-/// `hearth-service` maps each to a gRPC status and an HTTP status in one place.
+/// The category of an error, as seen by a caller. The set is closed: services map their own errors to one of
+/// these, and `hearth-service` maps each to a gRPC status and an HTTP status in one place.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ErrorKind {
-    /// The request is wrong whatever the state of the system.
+    /// The request is invalid, regardless of the state of the system.
     InvalidArgument,
-    /// It does not exist, or the caller may not know that it does.
+    /// The resource does not exist, or the caller is not allowed to know that it does.
     NotFound,
-    /// It exists already.
+    /// The resource already exists.
     AlreadyExists,
-    /// Somebody else changed it meanwhile; read again and retry.
+    /// Another client changed the resource concurrently. Read it again and retry.
     Conflict,
-    /// The state of the system does not allow it now; retrying alone does not help.
+    /// The current state of the system does not allow the request. Retrying alone does not help.
     FailedPrecondition,
-    /// No valid credential.
+    /// The request has no valid credential.
     Unauthenticated,
-    /// The caller is known and may not.
+    /// The caller is authenticated but lacks permission.
     PermissionDenied,
-    /// A quota, a limit or a disk is full.
+    /// A quota or limit has been reached, or a disk is full.
     ResourceExhausted,
-    /// A part is not reachable or not ready; retry with back-off.
+    /// A component is unreachable or not ready. Retry with backoff.
     Unavailable,
-    /// It took longer than the caller allowed; whether it happened is unknown.
+    /// The request exceeded the caller's deadline. It may or may not have taken effect.
     DeadlineExceeded,
-    /// Stored data is damaged.
+    /// Stored data is corrupt.
     DataLoss,
-    /// A defect of ours.
+    /// A bug in Hearth.
     Internal,
-    /// This server does not offer it.
+    /// This server does not support the operation.
     Unimplemented,
 }
 
@@ -55,7 +55,7 @@ impl ErrorKind {
         Self::Unimplemented,
     ];
 
-    /// The name that stands in JSON bodies and logs.
+    /// Returns the name used in JSON bodies and logs.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {

@@ -1,10 +1,10 @@
-//! The codes by which programs tell apart errors of one kind.
+//! Machine-readable codes that distinguish errors of the same kind.
 
-/// Why a request failed, where the [kind](crate::ErrorKind) is not precise enough. Later releases add reasons, so
-/// clients keep them as text.
+/// The specific cause of a failed request, where the [kind](crate::ErrorKind) is not precise enough. Newer
+/// releases may add reasons, so clients store them as strings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ErrorReason {
-    /// The request's `If-Match` does not hold.
+    /// The request's `If-Match` header does not match the resource's ETag.
     EtagMismatch,
     /// An ordinary access token may not create or export credentials.
     CredentialsTokenRequired,
@@ -20,7 +20,7 @@ impl ErrorReason {
         Self::ExceedsEveryNode,
     ];
 
-    /// The code in JSON bodies.
+    /// Returns the code used in JSON bodies.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {

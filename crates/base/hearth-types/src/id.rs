@@ -1,6 +1,7 @@
-//! Identifiers of things that live in the cluster.
+//! Identifiers of cluster resources.
 //!
-//! Each is a UUID in its own type. Callers make them (UUIDv7, so that they sort by time); they are never reused.
+//! Each is a newtype around a UUID. Callers generate them as UUIDv7, so that they sort by creation time. They
+//! are never reused.
 
 use std::fmt;
 use std::str::FromStr;
@@ -8,7 +9,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-/// A text that is not an identifier of the kind asked for.
+/// The error returned when a string is not a valid identifier.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("`{text}` is not a {kind} id; it looks like 0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d")]
 pub struct IdError {
@@ -16,7 +17,7 @@ pub struct IdError {
     kind: &'static str,
 }
 
-// One macro, because the types differ in name alone and each needs the same seven impls.
+// The types differ only in name and each needs the same impls, so a macro defines them.
 macro_rules! id_type {
     ($(#[$doc:meta])* $name:ident, $kind:literal) => {
         $(#[$doc])*
@@ -25,13 +26,13 @@ macro_rules! id_type {
         pub struct $name(Uuid);
 
         impl $name {
-            /// Takes a UUID that the caller has made (UUIDv7) or read.
+            /// Wraps a UUID that the caller has generated (UUIDv7) or read.
             #[must_use]
             pub const fn from_uuid(uuid: Uuid) -> Self {
                 Self(uuid)
             }
 
-            /// The UUID itself.
+            /// Returns the underlying UUID.
             #[must_use]
             pub const fn as_uuid(&self) -> &Uuid {
                 &self.0
@@ -55,57 +56,57 @@ macro_rules! id_type {
 }
 
 id_type!(
-    /// An organisation: the owner of folders, projects, users.
+    /// Identifies an organisation, which owns folders, projects and users.
     OrganisationId,
     "organisation"
 );
 id_type!(
-    /// A folder: groups projects inside an organisation.
+    /// Identifies a folder, which groups projects within an organisation.
     FolderId,
     "folder"
 );
 id_type!(
-    /// A project: what resources belong to.
+    /// Identifies a project, which owns resources.
     ProjectId,
     "project"
 );
 id_type!(
-    /// A user, a group, a service account or a workload.
+    /// Identifies a user, a group, a service account or a workload.
     PrincipalId,
     "principal"
 );
 id_type!(
-    /// A grant of a role to a principal on a resource.
+    /// Identifies a binding, which grants a role to a principal on a resource.
     BindingId,
     "binding"
 );
 id_type!(
-    /// A volume: a disk of its own.
+    /// Identifies a volume, which is a standalone disk.
     VolumeId,
     "volume"
 );
 id_type!(
-    /// A custom role: a set of permissions under a name.
+    /// Identifies a custom role, which is a named set of permissions.
     RoleId,
     "role"
 );
 id_type!(
-    /// A guard-rail: what is denied on a place and beneath it.
+    /// Identifies a deny policy, which applies to a scope and everything below it.
     DenyId,
     "deny"
 );
 id_type!(
-    /// A virtual machine.
+    /// Identifies a virtual machine.
     VmId,
     "vm"
 );
 id_type!(
-    /// An image that VMs boot from.
+    /// Identifies an image that VMs boot from.
     ImageId,
     "image"
 );
 id_type!(
-    /// A long-running operation.
+    /// Identifies a long-running operation.
     OperationId,
     "operation"
 );

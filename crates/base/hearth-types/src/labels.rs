@@ -4,54 +4,53 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// Most labels on one resource.
+/// Maximum number of labels on one resource.
 pub const MAX_LABELS: usize = 64;
 const MAX_KEY_LENGTH: usize = 63;
 const MAX_VALUE_LENGTH: usize = 255;
 
-/// Key and value pairs by which people select resources. At most [`MAX_LABELS`]; keys of 1 to 63 of
-/// `a-z 0-9 - _ . /`, values of at most 255 bytes without control characters. Upper-case letters in keys are converted
-/// to lower case.
+/// Key-value pairs that users select resources by.
+///
+/// There are at most [`MAX_LABELS`]. A key has 1 to 63 characters from `a-z 0-9 - _ . /`, and upper-case
+/// letters in it are converted to lower case. A value has at most 255 bytes and no control characters.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "BTreeMap<String, String>", into = "BTreeMap<String, String>")]
 pub struct Labels(BTreeMap<String, String>);
 
-/// Why a set of pairs is no [`Labels`].
+/// An error validating [`Labels`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LabelError {
-    /// More than [`MAX_LABELS`].
+    /// There are more than [`MAX_LABELS`] labels.
     #[error("{0} labels are too many; a resource may have 64")]
     TooMany(usize),
-    /// A key that is empty, too long or has other characters.
+    /// A key is empty, is too long or has invalid characters.
     #[error("the label key `{0}` is not allowed; use 1 to 63 of a-z, 0-9, -, _, . and /")]
     Key(String),
-    /// Two keys that differ only in case.
+    /// Two keys differ only in case.
     #[error("the label key `{0}` is given twice; keys are not case-sensitive")]
     Duplicate(String),
-    /// A value that is too long or has control characters.
+    /// A value is too long or has control characters.
     #[error("the value of label `{0}` is not allowed; use at most 255 bytes without control characters")]
     Value(String),
 }
 
 impl Labels {
-    /// The value of a key.
     #[must_use]
     pub fn get(&self, key: &str) -> Option<&str> {
         self.0.get(key).map(String::as_str)
     }
 
-    /// All pairs in the order of their keys.
+    /// Iterates over all pairs in key order.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
         self.0.iter().map(|(key, value)| (key.as_str(), value.as_str()))
     }
 
-    /// True when there is none.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// True when every pair of `selector` is among these.
+    /// Returns whether these labels contain every pair in `selector`.
     #[must_use]
     pub fn matches(&self, selector: &Self) -> bool {
         selector.iter().all(|(key, value)| self.get(key) == Some(value))

@@ -1,12 +1,12 @@
-//! Names, identifiers and error kinds that every part of Hearth shares.
+//! Names, identifiers and error kinds shared by every part of Hearth.
 //!
-//! What it does not know: any service, any wire format, time, randomness, I/O. It stays this small for ever; a type
-//! belongs here only when at least three services speak of it in their interfaces.
+//! This crate does not depend on any service, wire format, clock, randomness or I/O. It is meant to stay
+//! small: a type belongs here only if at least three services use it in their interfaces.
 //!
 //! Entry points: [`Name`], the identifiers in [`id`], [`ErrorKind`], [`PageToken`], [`Labels`].
 //!
-//! Invariants: a value of these types is valid (construction is the only check); `Display` and `FromStr` are inverse;
-//! serde uses the same text as `Display`.
+//! Invariants: values are validated on construction and are always valid afterwards; `Display` and `FromStr`
+//! are inverses; serde uses the same text as `Display`.
 
 mod error_kind;
 mod error_reason;

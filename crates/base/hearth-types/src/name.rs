@@ -1,37 +1,35 @@
-//! Names that people choose.
+//! User-chosen resource names.
 
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// Longest name: one DNS label (RFC 1035 section 2.3.4).
+/// Maximum length of a name, which is that of one DNS label (RFC 1035 section 2.3.4).
 pub const MAX_NAME_LENGTH: usize = 63;
 
-/// A name that is also a DNS label: 1 to 63 of `a-z`, `0-9`, `-`, beginning with a letter, not ending with `-`
-/// (RFC 1035 section 2.3.1, lower case only).
+/// A name that is also a valid DNS label (RFC 1035 section 2.3.1, lower case only). It has 1 to 63 characters
+/// from `a-z`, `0-9` and `-`, starts with a letter and does not end with `-`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Name(String);
 
-/// Why a text is not a [`Name`].
+/// An error validating a [`Name`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
-    /// Nothing was given.
     #[error("a name must not be empty; use 1 to 63 of a-z, 0-9 and -")]
     Empty,
-    /// More than [`MAX_NAME_LENGTH`] bytes.
+    /// The name is longer than [`MAX_NAME_LENGTH`] bytes.
     #[error("the name is {0} characters long; use at most 63, because it becomes a DNS label")]
     TooLong(usize),
-    /// A character that a DNS label does not allow.
+    /// The name has a character that a DNS label does not allow.
     #[error("the name `{name}` has the character `{character}`; use a-z, 0-9 and -")]
     Character {
-        /// The text as given.
         name: String,
-        /// The first character at fault.
+        /// The first invalid character.
         character: char,
     },
-    /// The first character is no letter.
+    /// The first character is not a letter.
     #[error("the name `{0}` must begin with a letter a-z")]
     Start(String),
     /// The last character is `-`.
@@ -40,7 +38,6 @@ pub enum NameError {
 }
 
 impl Name {
-    /// The name as text.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0

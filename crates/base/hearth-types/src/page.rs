@@ -1,29 +1,30 @@
-//! Pages of long listings.
+//! Pagination of list responses.
 
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// Most items on one page of any listing.
+/// Maximum number of items per page in any list response.
 pub const MAX_PAGE_SIZE: u32 = 1000;
 const MAX_POSITION_LENGTH: usize = 1024;
 
-/// Where the next page of a listing begins: the last position seen, in an opaque text (hexadecimal) for the caller.
+/// Marks where the next page of a list begins. It holds the position of the last item returned, which callers
+/// see as an opaque hexadecimal string.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct PageToken(String);
 
-/// A text that no server has given out as a page token.
+/// The error returned for a malformed page token.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid page token; request the first page without one")]
 pub struct PageTokenError;
 
 impl PageToken {
-    /// A token for the page after `position` (a key or a name, at most 1024 bytes).
+    /// Creates a token for the page after `position`, which is a key or a name.
     ///
     /// # Errors
-    /// [`PageTokenError`] when the position is empty or longer.
+    /// Fails if `position` is empty or longer than 1024 bytes.
     pub fn after(position: &str) -> Result<Self, PageTokenError> {
         if position.is_empty() || position.len() > MAX_POSITION_LENGTH {
             return Err(PageTokenError);
@@ -31,7 +32,7 @@ impl PageToken {
         Ok(Self(position.to_owned()))
     }
 
-    /// The position that the token was made from.
+    /// Returns the position that the token was created from.
     #[must_use]
     pub fn position(&self) -> &str {
         &self.0

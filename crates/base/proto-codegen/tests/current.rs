@@ -1,4 +1,4 @@
-//! Each crate's committed `generated/` directory is what `build.rs` makes of `proto/`.
+//! Checks that each crate's committed `generated/` directory matches what `build.rs` generates from `proto/`.
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 use std::collections::BTreeMap;

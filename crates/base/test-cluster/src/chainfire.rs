@@ -1,4 +1,4 @@
-//! A one-member Chainfire in the test's process.
+//! A single-member Chainfire cluster that runs inside the test process.
 
 use std::path::Path;
 use std::time::Duration;
@@ -13,21 +13,21 @@ use crate::{DOMAIN, Member, Pki, child};
 
 const START_LIMIT: Duration = Duration::from_secs(60);
 
-/// A running member. It stops when this is dropped.
+/// A running Chainfire member, which is stopped on drop.
 #[derive(Debug)]
 pub struct Chainfire {
-    /// Where it listens for clients.
+    /// The address on which the member listens for clients.
     pub address: String,
-    /// For the test's servers, which then stop with the member.
+    /// The member's task group. Servers that a test spawns in it stop together with the member.
     pub tasks: Tasks,
     /// The cluster's CA.
     pub pki: Pki,
-    /// The member has threads of its own, so a test that blocks does not stall it.
+    /// The member runs on its own threads, so a test that blocks does not stall it.
     runtime: Option<Runtime>,
 }
 
 impl Chainfire {
-    /// Returns when the member serves.
+    /// Starts the member and waits until it serves requests.
     pub async fn start() -> Self {
         let pki = Pki::new(DOMAIN);
         let member = Member::new(&pki, "m0");
@@ -47,24 +47,24 @@ impl Chainfire {
         chainfire
     }
 
-    /// A temporary directory that lives as long as the member.
+    /// Returns a temporary directory that lives as long as the member.
     pub fn directory(&self) -> &Path {
         self.pki.folder.path()
     }
 
-    /// The `service` and `tls` tables of a service's configuration file.
+    /// Returns the `service` and `tls` tables for a service's configuration file.
     pub fn config_header(&self, service: &str) -> String {
         let data_dir = self.directory().join(service);
         self.pki
             .config_header(service, &format!("service/{service}"), &data_dir)
     }
 
-    /// Loads a new certificate for a path such as `service/kindling`.
+    /// Issues and loads a certificate for an identity path such as `service/kindling`.
     pub fn identity(&self, path: &str) -> Identity {
         self.pki.identity(path)
     }
 
-    /// Connects with a new certificate for that path.
+    /// Connects to the member with a new certificate for the identity `path`.
     pub fn client(&self, path: &str) -> Client {
         self.pki.client([self.address.clone()], path)
     }

@@ -1,6 +1,8 @@
-//! The inside of a [`Server`](crate::Server): the test binary, started again, so it is always built from the code under test.
+//! The code that runs inside a [`Server`](crate::Server) process. That process is the test binary itself,
+//! started again, so it is always built from the code under test.
 //!
-//! A test binary that starts servers has an ignored test `common::child`, which calls [`run`] or [`run_chainfire`].
+//! A test binary that starts servers has an ignored test `common::child`, which calls [`run`] or
+//! [`run_chainfire`].
 
 use std::error::Error;
 use std::path::Path;
@@ -13,14 +15,14 @@ use tokio::runtime::Runtime;
 const ROLE: &str = "HEARTH_TEST_CHILD_ROLE";
 const CONFIG: &str = "HEARTH_TEST_CHILD_CONFIG";
 
-/// The time that a child's tasks get after SIGTERM, unless the test needs another.
+/// Default time that a child's tasks get to finish after SIGTERM.
 pub const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
 
-/// Whether a role has started.
+/// The result of starting a role.
 pub type Started = Result<(), Box<dyn Error>>;
 
-/// Calls `start` with the role and the configuration file, then runs until a signal. A failure is printed, and the exit code is
-/// then 1. Does nothing in a process that is not a child.
+/// Calls `start` with the role and the configuration file, then runs until a signal arrives. On failure,
+/// prints the error and exits with code 1. Does nothing in a process that is not a child.
 pub fn run(shutdown_grace: Duration, start: impl AsyncFnOnce(&str, &Path, Tasks) -> Started) {
     let (Ok(role), Some(config)) = (std::env::var(ROLE), std::env::var_os(CONFIG)) else {
         return;
@@ -36,7 +38,7 @@ pub fn run(shutdown_grace: Duration, start: impl AsyncFnOnce(&str, &Path, Tasks)
     }
 }
 
-/// [`run`] for a test binary whose only children are Chainfire members.
+/// Calls [`run`] for a test binary whose only children are Chainfire members.
 pub fn run_chainfire() {
     run(SHUTDOWN_GRACE, async |_, config, tasks| {
         start_chainfire(config, tasks).await
@@ -57,7 +59,7 @@ pub(crate) fn command(role: &str, config: &Path) -> Command {
     command
 }
 
-/// Has two workers on any machine, because many tests run at once.
+/// Builds a runtime with two worker threads regardless of the CPU count, because many tests run at once.
 pub(crate) fn runtime() -> Runtime {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     builder.worker_threads(2).enable_all().build().unwrap()

@@ -1,12 +1,13 @@
 //! The harness of every service's integration tests: a CA, a Chainfire, and servers as child processes.
 //!
-//! It does not know any service but Chainfire. A service's fixture adds its own configuration and clients.
+//! This crate does not know about any service except Chainfire. Each service's fixture adds its own
+//! configuration and clients.
 //!
 //! Entry points:
 //! - [`Pki`] issues certificates and writes the header of a configuration file;
-//! - [`Chainfire`] is one member in the test's process, the cheapest store;
+//! - [`Chainfire`] runs a single member inside the test process, which is the cheapest option;
 //! - [`Members`] are Chainfire processes, for tests that kill them;
-//! - [`Server`] is a process in any role, and [`child`] is what it runs.
+//! - [`Server`] is a child process in any role, and [`child`] is the code that runs in it.
 //!
 //! Invariants: everything listens on loopback only, and is stopped and deleted when it is dropped.
 
@@ -31,7 +32,7 @@ pub use server::Server;
 /// The trust domain of [`Chainfire`], which is also that of `iam_client::testing`.
 pub const DOMAIN: &str = "hearth.test";
 
-/// A loopback address whose port is reserved until the test's process ends.
+/// Returns a loopback address whose port stays reserved until the test process exits.
 pub fn free_address() -> String {
     format!("127.0.0.1:{}", test_env::keep_port().unwrap())
 }

@@ -1,4 +1,4 @@
-//! Chainfire members as processes.
+//! Chainfire members that run as child processes.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -16,9 +16,9 @@ const ELECTION_LIMIT: Duration = Duration::from_secs(60);
 /// A [`Server`] in the role `chainfire`, with its addresses.
 #[derive(Debug)]
 pub struct Member {
-    /// Where it listens for clients.
+    /// The address on which the member listens for clients.
     pub client: String,
-    /// Where it listens for other members.
+    /// The address on which the member listens for other members.
     pub peer: String,
     /// Holds `conf.toml`, the log and `data`.
     pub dir: PathBuf,
@@ -26,7 +26,7 @@ pub struct Member {
 }
 
 impl Member {
-    /// Reserves its ports and directory. It can start after [`Member::configure`].
+    /// Reserves the member's ports and creates its directory. Call [`Member::configure`] before starting it.
     pub fn new(pki: &Pki, name: &str) -> Self {
         let dir = pki.folder.path().join(name);
         fs::create_dir(&dir).unwrap();
@@ -38,7 +38,7 @@ impl Member {
         }
     }
 
-    /// Starts a cluster of one member, and does not wait until it serves.
+    /// Starts a single-member cluster without waiting until it serves requests.
     pub fn start_alone(pki: &Pki) -> Self {
         let mut member = Self::new(pki, "chainfire");
         member.configure(pki, [&member], "");
@@ -46,7 +46,7 @@ impl Member {
         member
     }
 
-    /// Writes its configuration file. `settings` are more lines of the `[chainfire]` table.
+    /// Writes the member's configuration file. `settings` holds extra lines for the `[chainfire]` table.
     pub fn configure<'a>(&self, pki: &Pki, cluster: impl IntoIterator<Item = &'a Self>, settings: &str) {
         fs::write(&self.config, self.config_text(pki, cluster, settings)).unwrap();
     }
@@ -109,12 +109,12 @@ impl DerefMut for Member {
 /// A cluster of members with the default settings.
 #[derive(Debug)]
 pub struct Members {
-    /// In the order of [`Members::endpoints`].
+    /// The members, in the same order as [`Members::endpoints`].
     pub all: Vec<Member>,
 }
 
 impl Members {
-    /// Configures the members, and does not start them.
+    /// Configures `count` members without starting them.
     pub fn new(pki: &Pki, count: usize) -> Self {
         let all = Vec::from_iter((0..count).map(|n| Member::new(pki, &format!("m{n}"))));
         for member in &all {
@@ -123,29 +123,29 @@ impl Members {
         Self { all }
     }
 
-    /// Starts new members, and does not wait until they serve.
+    /// Starts `count` new members without waiting until they serve requests.
     pub fn start(pki: &Pki, count: usize) -> Self {
         let mut members = Self::new(pki, count);
         members.start_all();
         members
     }
 
-    /// Starts every member, with the data that it has.
+    /// Starts every member with its existing data.
     pub fn start_all(&mut self) {
         self.all.iter_mut().for_each(Member::start);
     }
 
-    /// Kills every member.
     pub fn kill_all(&mut self) {
         self.all.iter_mut().for_each(Member::kill);
     }
 
-    /// The addresses for clients.
+    /// Returns the members' client addresses.
     pub fn endpoints(&self) -> Vec<String> {
         self.all.iter().map(|member| member.client.clone()).collect()
     }
 
-    /// Kills the leader and starts it again at once. `client` has the endpoints of [`Members::endpoints`].
+    /// Kills the leader and restarts it immediately. `client` must use the endpoints of
+    /// [`Members::endpoints`], in that order.
     pub async fn restart_leader(&mut self, client: &Client) {
         let leader = &mut self.all[leader(client).await.unwrap()];
         leader.kill();
@@ -153,7 +153,7 @@ impl Members {
     }
 }
 
-/// Waits for a leader, and returns its position among the client's endpoints.
+/// Waits for a leader and returns its index among the client's endpoints.
 pub async fn leader(client: &Client) -> Result<usize, wait::Timeout> {
     wait::try_until_async("Chainfire has a leader", ELECTION_LIMIT, async || {
         let mut statuses = client.status().await.into_iter();

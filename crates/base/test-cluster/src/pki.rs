@@ -12,12 +12,11 @@ use hearth_service::pki::{Authority, Issued, LEAF_LIFETIME, LeafRequest};
 use hearth_service::tls::{Identity, anonymous_client_config};
 use tempfile::TempDir;
 
-/// A CA, and the temporary directory of its cluster.
+/// A test cluster's CA and temporary directory.
 #[derive(Debug)]
 pub struct Pki {
     /// Holds `ca.crt` and the certificates. Tests put their other files here too.
     pub folder: TempDir,
-    /// The CA.
     pub authority: Authority,
     domain: String,
     issued: AtomicU32,
@@ -41,17 +40,17 @@ impl Pki {
         pki
     }
 
-    /// The file of the CA's certificate.
+    /// Returns the path of the CA certificate.
     pub fn ca(&self) -> PathBuf {
         self.folder.path().join("ca.crt")
     }
 
-    /// Issues a loopback certificate for a path such as `service/aegis`.
+    /// Issues a certificate that is valid for loopback, for an identity path such as `service/aegis`.
     pub fn issue(&self, path: &str) -> TlsConfig {
         self.issue_for(path, LEAF_LIFETIME)
     }
 
-    /// Like [`Pki::issue`], with another lifetime.
+    /// Like [`Pki::issue`], but with the given lifetime.
     pub fn issue_for(&self, path: &str, lifetime: Duration) -> TlsConfig {
         let request = LeafRequest {
             trust_domain: self.domain.clone(),
@@ -63,7 +62,7 @@ impl Pki {
         self.write(&self.authority.issue(&request, SystemTime::now()).unwrap())
     }
 
-    /// Issues a client certificate with a common name and no identity, as etcd's users have.
+    /// Issues a client certificate with a common name and no SPIFFE identity, like those of etcd users.
     pub fn issue_named(&self, common_name: &str) -> TlsConfig {
         let issued = self
             .authority
@@ -71,25 +70,25 @@ impl Pki {
         self.write(&issued.unwrap())
     }
 
-    /// Loads a new certificate for that path.
+    /// Issues and loads a certificate for the identity `path`.
     pub fn identity(&self, path: &str) -> Identity {
         Identity::load(&self.issue(path)).unwrap()
     }
 
-    /// A Chainfire client with a new certificate for that path.
+    /// Creates a Chainfire client with a new certificate for the identity `path`.
     pub fn client(&self, endpoints: impl IntoIterator<Item = String>, path: &str) -> Client {
         Client::connect(&ClientConfig::new(endpoints), Some(self.identity(path))).unwrap()
     }
 
-    /// An HTTP client that trusts the CA and has no certificate.
+    /// Creates an HTTP client that trusts the CA and has no client certificate.
     pub fn browser(&self) -> reqwest::Client {
         let tls = anonymous_client_config(&self.ca()).unwrap();
         let builder = reqwest::Client::builder().tls_backend_preconfigured(tls);
         builder.build().unwrap()
     }
 
-    /// The `tls` and `service` tables of a configuration file, with a new certificate for `path`. They are inline tables, so
-    /// top-level keys may follow.
+    /// Returns the `tls` and `service` tables for a configuration file, with a new certificate for the
+    /// identity `path`. They are inline tables, so top-level keys may follow them.
     pub fn config_header(&self, name: &str, path: &str, data_dir: &Path) -> String {
         let TlsConfig { ca, cert, key } = self.issue(path);
         format!(
@@ -98,7 +97,8 @@ impl Pki {
         )
     }
 
-    /// Each certificate gets new files, because a running server may be reading the earlier ones.
+    /// Writes a certificate and its key to new files. Existing files are never overwritten, because a running
+    /// server may be reading them.
     fn write(&self, issued: &Issued) -> TlsConfig {
         let number = self.issued.fetch_add(1, Ordering::Relaxed);
         let files = TlsConfig {

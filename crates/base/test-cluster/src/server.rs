@@ -1,4 +1,4 @@
-//! A server process that a test stops and starts again.
+//! A server process that a test can stop and restart.
 
 use std::fs;
 use std::os::unix::process::CommandExt;
@@ -12,29 +12,31 @@ use testkit::process::Process;
 
 use crate::child;
 
-/// Names a `hearthd` that runs instead of the test binary, for measurements of an optimised build.
+/// Environment variable with the path of a `hearthd` to run instead of the test binary, for measuring an
+/// optimised build.
 const HEARTHD: &str = "HEARTH_TEST_HEARTHD";
 const EXIT_LIMIT: Duration = Duration::from_secs(60);
 
-/// One of `hearthd`'s roles in a process of its own, killed when dropped. Changed fields apply from the next start.
+/// One of `hearthd`'s roles, running in its own process and killed on drop. Changes to the fields take effect
+/// at the next start.
 #[derive(Debug)]
 pub struct Server {
-    /// For messages.
+    /// The name used in failure messages.
     pub name: String,
-    /// Its configuration file.
+    /// The path of the configuration file.
     pub config: PathBuf,
     /// Additional environment variables.
     pub environment: Vec<(&'static str, String)>,
-    /// The Unix group that it runs in, by which an island recognises its packets.
+    /// The Unix group that the process runs in. Simulated network partitions match its packets by this group.
     pub group: u32,
-    /// The `hearthd` that runs instead of the test binary, such as an earlier release's.
+    /// A `hearthd` binary to run instead of the test binary, such as one from an earlier release.
     pub release: Option<PathBuf>,
     role: &'static str,
     process: Option<Process>,
 }
 
 impl Server {
-    /// Does not start it. Its log is beside the configuration file.
+    /// Creates a server without starting it. Its log is written next to the configuration file.
     pub fn new(name: &str, role: &'static str, config: &Path) -> Self {
         Self {
             name: name.to_owned(),
@@ -47,7 +49,7 @@ impl Server {
         }
     }
 
-    /// Starts the process, and does not wait until it serves.
+    /// Starts the process without waiting until it serves requests.
     pub fn start(&mut self) {
         assert!(!self.is_running(), "{} is already running", self.name);
         let hearthd = self.release.clone().map(PathBuf::into_os_string);
@@ -63,25 +65,26 @@ impl Server {
         self.process = Some(Process::spawn(&self.name, command, &self.log_file()).unwrap());
     }
 
-    /// Runs another process with the same configuration, for starts that must fail. Returns its exit code and output.
+    /// Runs a separate process with the same configuration and returns its exit code and output. Used to test
+    /// starts that must fail.
     pub fn run_to_end(&self) -> (Option<i32>, String) {
         let output = child::command(self.role, &self.config).output().unwrap();
         let text = [output.stdout, output.stderr].concat();
         (output.status.code(), String::from_utf8_lossy(&text).into_owned())
     }
 
-    /// Sends SIGKILL, and waits for the exit.
+    /// Sends SIGKILL and waits for the process to exit.
     pub fn kill(&mut self) {
         self.process = None;
     }
 
-    /// Sends SIGTERM, and waits for the exit.
+    /// Sends SIGTERM and waits for the process to exit.
     pub async fn stop(&mut self) {
         self.signal(Signal::SIGTERM);
         self.ended().await;
     }
 
-    /// Waits until the process has exited by itself, and returns its log.
+    /// Waits until the process exits on its own, and returns its log.
     pub async fn ended(&mut self) -> String {
         let what = format!("{} exits", self.name);
         wait::until_async(&what, EXIT_LIMIT, async || !self.is_running()).await;
@@ -89,45 +92,44 @@ impl Server {
         self.log()
     }
 
-    /// Sends a signal.
     pub fn signal(&self, signal: Signal) {
         self.process().signal(signal).unwrap();
     }
 
-    /// The process id.
     pub fn pid(&self) -> u32 {
         self.process().pid()
     }
 
-    /// Whether the test has started it and not stopped it. It may have crashed.
+    /// Returns whether the test has started the server and not stopped it. The process may have crashed
+    /// since.
     pub fn runs(&self) -> bool {
         self.process.is_some()
     }
 
-    /// Whether it has exited although the test has not stopped it.
+    /// Returns whether the process has exited although the test did not stop it.
     pub fn has_ended(&mut self) -> bool {
         let process = self.process.as_mut();
         process.is_some_and(|process| process.ended().unwrap().is_some())
     }
 
-    /// Whether the process is alive.
+    /// Returns whether the process is alive.
     pub fn is_running(&mut self) -> bool {
         self.runs() && !self.has_ended()
     }
 
-    /// Panics with the end of the log if it [has ended](Server::has_ended).
+    /// Panics with the tail of the log if the process [has exited](Server::has_ended).
     pub fn assert_alive(&mut self) {
         if let Some(Err(error)) = self.process.as_mut().map(Process::check_alive) {
             panic!("{error}");
         }
     }
 
-    /// The output of all its starts.
+    /// Returns the combined output of all runs of this server.
     pub fn log(&self) -> String {
         fs::read_to_string(self.log_file()).unwrap_or_default()
     }
 
-    /// The CPU time used since the last start; zero when it is stopped.
+    /// Returns the CPU time used since the last start, or zero if the server is stopped.
     pub fn used(&self) -> Duration {
         let Some(stat) = self.proc_file("stat") else {
             return Duration::ZERO;
@@ -139,7 +141,7 @@ impl Server {
         Duration::from_millis(hundredths * 10)
     }
 
-    /// Its resident memory; zero when it is stopped.
+    /// Returns the resident memory in MiB, or zero if the server is stopped.
     pub fn resident_mib(&self) -> u64 {
         let Some(status) = self.proc_file("status") else {
             return 0;

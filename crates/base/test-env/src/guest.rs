@@ -1,15 +1,16 @@
-//! Runs a test in a guest with Debian's kernel, for what the host's kernel lacks or must not be used for.
+//! Runs a test in a VM with Debian's kernel, for features that the host's kernel lacks or that are unsafe to
+//! use on the host.
 
 use std::process::Command;
 
-/// Whether this process is the one that [`run_in_guest`] has started.
+/// Returns whether this process was started by [`run_in_guest`].
 #[must_use]
 pub fn is_in_guest() -> bool {
     std::env::var_os("HEARTH_TEST_GUEST").is_some()
 }
 
-/// Runs the test of this name from the current binary in an emulated machine that has cgroup v2, a software watchdog and
-/// a temporary directory on a disk. Returns the console's output, or `None` if the test level is too low.
+/// Runs the named test of the current binary in an emulated VM that has cgroup v2, a software watchdog and a
+/// disk-backed temporary directory. Returns the console output, or `None` if the test level is too low.
 #[must_use]
 pub fn run_in_guest(test: &str) -> Option<String> {
     if crate::requires_full("a test in a guest kernel") {

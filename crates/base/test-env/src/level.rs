@@ -1,26 +1,26 @@
-//! The test level (`HEARTH_TEST_LEVEL`) and the lines by which a test reports a skip to `./test`.
+//! The test level (`HEARTH_TEST_LEVEL`), and the output lines that report a skipped test to `./test`.
 
 use std::fmt::Display;
 use std::hash::{BuildHasher, RandomState};
 
 const VARIABLE: &str = "HEARTH_TEST_LEVEL";
 
-/// How much the tests do.
+/// How thorough a test run is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Level {
-    /// `./test --quick`: fewer tests are selected; those run at the standard size.
+    /// `./test --quick`: a subset of the tests, at the standard size.
     Quick,
     /// `./test`, and a plain `cargo test`: every feature at a small size.
     Standard,
-    /// `./test --full`: full sizes, foreign test suites, real cloud images.
+    /// `./test --full`: full sizes, third-party test suites and real cloud images.
     Full,
 }
 
 impl Level {
-    /// The level of this run.
+    /// Returns the level of this run.
     ///
     /// # Panics
-    /// When the variable names no level: a typo must not run the small sizes unnoticed.
+    /// Panics if the variable has an unknown value, so that a typo does not silently select the small sizes.
     #[must_use]
     pub fn current() -> Level {
         let text = std::env::var(VARIABLE).unwrap_or_default();
@@ -42,22 +42,23 @@ impl Level {
     }
 }
 
-/// Whether this is `./test --full`.
+/// Returns whether this run is `./test --full`.
 #[must_use]
 pub fn is_full() -> bool {
     Level::current() == Level::Full
 }
 
-/// `full` under `./test --full`, otherwise `standard`.
+/// Returns `full` under `./test --full`, and `standard` otherwise.
 #[must_use]
 pub fn size<T>(standard: T, full: T) -> T {
     if is_full() { full } else { standard }
 }
 
-/// The seed of a randomised test, which it prints: `SEED` if that is set, a new one under `./test --full`, otherwise `fixed`.
+/// Chooses and prints the seed for a randomised test: the `SEED` environment variable if it is set, a random
+/// seed under `./test --full`, and `fixed` otherwise.
 ///
 /// # Panics
-/// When `SEED` is not a number.
+/// Panics if `SEED` is not a number.
 #[must_use]
 pub fn seed(fixed: u64) -> u64 {
     let seed = match std::env::var("SEED") {
@@ -72,7 +73,8 @@ pub fn seed(fixed: u64) -> u64 {
     seed
 }
 
-/// Returns true, and reports the skip, unless this is `./test --full`. The test then returns at once.
+/// Reports a skip and returns true unless this run is `./test --full`. The test should then return
+/// immediately.
 #[must_use]
 pub fn requires_full(what: &str) -> bool {
     let skipped = !is_full();
@@ -82,12 +84,14 @@ pub fn requires_full(what: &str) -> bool {
     skipped
 }
 
-/// Reports a skip that can be avoided, such as a missing package. It fails unless it is in `.config/expected-skips.txt`.
+/// Reports an avoidable skip, such as one caused by a missing package. `./test` fails unless the skip is
+/// listed in `.config/expected-skips.txt`.
 pub fn skip(reason: impl Display) {
     println!("SKIPPED: {reason}");
 }
 
-/// Reports a skip that no installation step avoids (hardware, kernel, privileges). It must be in that file too.
+/// Reports a skip that installing software cannot avoid (hardware, kernel, privileges). It must also be
+/// listed in `.config/expected-skips.txt`.
 pub fn unsupported(reason: impl Display) {
     println!("SKIPPED: not supported on this machine: {reason}");
 }

@@ -1,12 +1,13 @@
-//! What tests need from their environment: free ports, waiting, the test level, a way to report a skip, an S3 server, and power cuts.
+//! Test environment helpers: free ports, polling, the test level, skip reporting, an S3 server and power-cut
+//! checks.
 //!
-//! It does not know any service, and only tests and benchmarks depend on it.
+//! This crate does not know about any service, and only tests and benchmarks depend on it.
 //!
 //! Entry points: [`wait::until`], [`free_port`], [`keep_port`], [`size`], [`seed`], [`requires_full`], [`skip`], [`unsupported`], [`S3Server`],
 //! [`run_in_guest`], [`power_cut::begin`], [`is_support_crate`].
 //!
 //! Invariants:
-//! - no two port leases at one time are of the same port, and a lease leaves nothing behind;
+//! - a port is never leased twice at the same time, and a lease leaves no files behind;
 //! - `HEARTH_TEST_LEVEL` is the only variable that changes how much a test does.
 
 mod guest;

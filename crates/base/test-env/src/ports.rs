@@ -1,8 +1,8 @@
-//! Ports for test servers that must know theirs before they start.
+//! Port allocation for test servers that must know their port before they start.
 //!
-//! A port that the kernel hands out is taken by the next outgoing connection of anybody as soon as it is given back.
-//! These are below that range, and each is leased: an abstract Unix socket of its number is bound, which other
-//! processes that use this crate see, and which the kernel closes when the process ends, however it ends.
+//! An ephemeral port can be taken by any outgoing connection as soon as it is released, so these ports are
+//! below the ephemeral range. Each one is leased by binding an abstract Unix socket named after the port.
+//! Other processes that use this crate see the socket, and the kernel closes it however the process exits.
 
 use std::{
     io, mem,
@@ -14,15 +14,15 @@ use std::{
     sync::atomic::{AtomicU32, Ordering},
 };
 
-/// Below the range from which the kernel takes ports for outgoing connections.
+/// The start of the leased range, which is below the kernel's ephemeral ports.
 const FIRST: u16 = 20_000;
 const LAST: u16 = 31_999;
 
-/// Where the next search of this process begins.
+/// The offset at which this process's next search starts.
 static NEXT: AtomicU32 = AtomicU32::new(0);
 
-/// A port on loopback that nobody listens on, TCP or UDP, and that no other test using this crate gets while the lease
-/// lives.
+/// A loopback port that was free for both TCP and UDP when it was leased. No other test that uses this crate
+/// gets it while the lease exists.
 #[derive(Debug)]
 pub struct PortLease {
     port: u16,
@@ -30,19 +30,15 @@ pub struct PortLease {
 }
 
 impl PortLease {
-    /// The port.
     pub fn port(&self) -> u16 {
         self.port
     }
 }
 
-/// Leases a free port.
-///
-/// # Errors
-/// When there is none.
+/// Leases a free port. Fails if there is none.
 pub fn free_port() -> io::Result<PortLease> {
     let span = u32::from(LAST - FIRST) + 1;
-    // Processes begin at different places, so that they seldom try the same port.
+    // Processes start at different offsets, so that they rarely try the same port.
     let begin = std::process::id().wrapping_mul(97);
     for _ in 0..span {
         let offset = begin.wrapping_add(NEXT.fetch_add(1, Ordering::Relaxed)) % span;
@@ -61,10 +57,7 @@ pub fn free_port() -> io::Result<PortLease> {
     ))
 }
 
-/// A free port, leased until this process ends.
-///
-/// # Errors
-/// When there is none.
+/// Leases a free port until this process exits. Fails if there is none.
 pub fn keep_port() -> io::Result<u16> {
     let lease = free_port()?;
     let port = lease.port();
@@ -102,7 +95,7 @@ mod tests {
         let name = SocketAddr::from_abstract_name(format!("hearth-test-port-{}", lease.port())).unwrap();
         assert!(UnixListener::bind_addr(&name).is_err());
         drop(lease);
-        // As below.
+        // A child that another test is forking may hold the socket until it calls exec.
         wait::until("the lease ends", LIMIT, || UnixListener::bind_addr(&name));
     }
 
@@ -112,7 +105,7 @@ mod tests {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, lease.port())).unwrap();
         assert!(!is_free(lease.port()));
         drop(listener);
-        // A child that another test is just forking holds the listener until it executes its program.
+        // A child that another test is forking may hold the listener until it calls exec.
         wait::until("the port is free", LIMIT, || is_free(lease.port()));
     }
 }

@@ -1,4 +1,4 @@
-//! A real S3 server on loopback: SeaweedFS.
+//! Runs SeaweedFS on loopback as a real S3 server.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -21,7 +21,7 @@ const PORT_OPTIONS: [&str; 8] = [
     "filer.port.grpc",
 ];
 
-/// A running server without buckets. Dropping it kills it.
+/// A running S3 server that starts with no buckets. It is killed on drop.
 #[derive(Debug)]
 pub struct S3Server {
     process: Child,
@@ -29,15 +29,13 @@ pub struct S3Server {
 }
 
 impl S3Server {
-    /// The access key of its only user.
+    /// The access key of the server's only user.
     pub const ACCESS_KEY: &str = "test-access-key";
-    /// That user's secret key.
+    /// The secret key of the server's only user.
     pub const SECRET_KEY: &str = "test/secret+key";
 
-    /// Starts a server whose data is in `directory`. Reports a skip and returns `None` if `weed` is not installed.
-    ///
-    /// # Errors
-    /// When it does not start.
+    /// Starts a server that stores its data in `directory`. Reports a skip and returns `None` if `weed` is
+    /// not installed.
     pub fn start(directory: &Path) -> io::Result<Option<Self>> {
         fs::create_dir_all(directory)?;
         let access_key = Self::ACCESS_KEY;
@@ -104,7 +102,7 @@ impl S3Server {
         Ok(Some(server))
     }
 
-    /// Its URL.
+    /// Returns the URL of the S3 API.
     #[must_use]
     pub fn endpoint(&self) -> String {
         format!("http://127.0.0.1:{}", self.ports[0].port())
@@ -122,7 +120,7 @@ impl Drop for S3Server {
     fn drop(&mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();
-        // SeaweedFS puts a socket for each gRPC port into /tmp, whatever TMPDIR says.
+        // SeaweedFS creates a socket in /tmp for each gRPC port, regardless of TMPDIR.
         for (option, lease) in PORT_OPTIONS.iter().zip(&self.ports) {
             if let Some(service) = option.strip_suffix(".port.grpc") {
                 let _ = fs::remove_file(format!("/tmp/seaweedfs-{service}-grpc-{}.sock", lease.port()));

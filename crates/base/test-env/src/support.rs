@@ -1,6 +1,6 @@
-//! The crates that exist only for tests. Checks of product code skip them.
+//! Identifies the crates that exist only for tests, so that checks of product code can skip them.
 
-/// Their names, which are also the names of their directories.
+/// The names of the test-only crates, which are also their directory names.
 const CRATES: [&str; 6] = [
     "access-test",
     "api-baseline",
@@ -10,12 +10,12 @@ const CRATES: [&str; 6] = [
     "testkit",
 ];
 
-/// Whether the crate of that name exists only for tests.
+/// Returns whether the named crate exists only for tests.
 pub fn is_support_crate(name: &str) -> bool {
     CRATES.contains(&name)
 }
 
-/// Whether a path, relative to the repository, is in a crate that exists only for tests.
+/// Returns whether a repository-relative path is in a crate that exists only for tests.
 pub fn is_support_file(path: &str) -> bool {
     path.split('/').any(is_support_crate)
 }

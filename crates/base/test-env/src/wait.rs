@@ -1,16 +1,16 @@
-//! Polling until a condition holds. Tests wait with this module, and not with loops of their own.
+//! Polls until a condition holds. Tests use this module instead of writing their own loops.
 //!
-//! [`until`] and [`until_async`] panic at the limit; [`try_until`] and [`try_until_async`] return a [`Timeout`]. A condition
-//! returns any [`Outcome`]. It is always checked at least once, and a check that has begun is never interrupted. Limits are in
-//! real time, also when tokio's clock is paused.
+//! [`until`] and [`until_async`] panic on timeout; [`try_until`] and [`try_until_async`] return a
+//! [`Timeout`]. A condition may return any [`Outcome`]. It is always checked at least once, and a running
+//! check is never interrupted. Time limits are in real time, even when tokio's clock is paused.
 
 use std::fmt::{self, Display};
 use std::time::{Duration, Instant};
 
 const FIRST_PAUSE: Duration = Duration::from_millis(2);
-/// Pauses double up to this length.
+/// The pause between checks doubles up to this length.
 const STEADY_PAUSE: Duration = Duration::from_millis(100);
-/// The longest pause after a slow check.
+/// Upper limit for the pause, which exceeds the backoff after a slow check.
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 /// The result of one check: `true`, `Some` or `Ok` ends the wait.
@@ -18,7 +18,7 @@ pub trait Outcome {
     /// What the wait returns.
     type Value;
 
-    /// The value, or else the error's text if there is one.
+    /// Returns the value if the condition holds, and otherwise the error message, if there is one.
     fn into_result(self) -> Result<Self::Value, Option<String>>;
 }
 
@@ -47,7 +47,7 @@ impl<T, E: Display> Outcome for Result<T, E> {
     }
 }
 
-/// A condition did not hold within its limit.
+/// The error returned when a condition does not hold within its time limit.
 #[derive(Debug)]
 pub struct Timeout {
     what: String,
@@ -75,7 +75,7 @@ impl std::error::Error for Timeout {}
 /// Blocks until `condition` holds, and returns its value.
 ///
 /// # Panics
-/// At the limit, with `what` and the condition's last error.
+/// Panics after `limit`, with the description and the condition's last error.
 #[track_caller]
 pub fn until<O: Outcome>(what: &str, limit: Duration, condition: impl FnMut() -> O) -> O::Value {
     or_panic(try_until(what, limit, condition))
@@ -90,7 +90,7 @@ pub async fn until_async<O: Outcome>(
     or_panic(try_until_async(what, limit, condition).await)
 }
 
-/// Like [`until`], but returns the timeout.
+/// Like [`until`], but returns a timeout as an error.
 pub fn try_until<O: Outcome>(
     what: &str,
     limit: Duration,
@@ -107,7 +107,7 @@ pub fn try_until<O: Outcome>(
     }
 }
 
-/// Like [`until_async`], but returns the timeout.
+/// Like [`until_async`], but returns a timeout as an error.
 pub async fn try_until_async<O: Outcome>(
     what: &str,
     limit: Duration,
@@ -124,7 +124,7 @@ pub async fn try_until_async<O: Outcome>(
     }
 }
 
-/// Turns a `bool` into an outcome whose timeout shows what was found instead.
+/// Turns a `bool` into an outcome whose timeout message describes the actual state.
 pub fn require(holds: bool, found: impl FnOnce() -> String) -> Result<(), String> {
     if holds { Ok(()) } else { Err(found()) }
 }
@@ -171,7 +171,8 @@ impl<'a> Schedule<'a> {
                 last_error: self.last_error.take(),
             });
         };
-        // A check often starts a program. The longer a wait has lasted, the smaller is its share of a CPU.
+        // Checks often spawn a program. Scale the pause by the check's duration and by the time already
+        // waited, so that a long wait uses an ever smaller share of a CPU.
         let factor = u32::try_from(2 + waited.as_secs()).unwrap_or(u32::MAX);
         let pause = check_time.saturating_mul(factor).clamp(self.backoff, MAX_PAUSE);
         self.backoff = (2 * self.backoff).min(STEADY_PAUSE);

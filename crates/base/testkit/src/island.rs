@@ -1,5 +1,6 @@
-//! A loopback and a table of mounts of a test's own, where the wires between its processes can be cut and their disks filled, while
-//! the test itself reaches all of them. Processes are told apart by the Unix group that they run in.
+//! Runs a test in private network and mount namespaces, where it can partition its processes from each other
+//! and fill their disks. The test itself can still reach every process. Processes are distinguished by the
+//! Unix group that they run in.
 
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -11,13 +12,14 @@ use crate::netns::{NetnsError, available, tool};
 
 const NONE: Option<&str> = None;
 
-/// The namespaces of the thread that [`Island::run`] makes, and of all threads and processes that this one starts.
+/// The network and mount namespaces of the thread that [`Island::run`] spawns, which are inherited by every
+/// thread and process that it starts.
 #[derive(Debug)]
 pub struct Island(());
 
 impl Island {
-    /// Runs a test on an island, which is gone with the last of its processes. Where there can be none (it takes root, `ip` and `nft`),
-    /// the test runs without, and a line says what is skipped.
+    /// Runs `test` in new namespaces, which disappear with their last process. This requires root, `ip` and
+    /// `nft`; without them, a skip is reported and `test` is called with `None`.
     pub fn run(test: impl FnOnce(Option<&Island>) + Send) -> io::Result<()> {
         let enter = || {
             if !available() {
@@ -41,7 +43,8 @@ impl Island {
             .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 
-    /// Drops what the processes of a group send to a port, until [`Island::heal`]. Connections in the other direction go on.
+    /// Drops the packets that processes in `group` send to the TCP `port`, until [`Island::heal`] is called.
+    /// Connections in the other direction are not affected.
     pub fn cut(&self, group: u32, port: u16) -> Result<(), NetnsError> {
         tool(&[
             "nft",
@@ -50,7 +53,7 @@ impl Island {
         .map(drop)
     }
 
-    /// Lets everything through again; returns how many packets were dropped.
+    /// Removes all partitions and returns the number of packets that were dropped.
     pub fn heal(&self) -> Result<u64, NetnsError> {
         let rules = tool(&["nft", "list chain inet island cut"])?;
         tool(&["nft", "flush chain inet island cut"])?;
@@ -60,7 +63,7 @@ impl Island {
             .sum())
     }
 
-    /// Puts an empty disk of `mib` mebibytes, in memory, at a folder.
+    /// Mounts an empty in-memory file system of `mib` MiB at `folder`.
     pub fn disk(&self, folder: &Path, mib: u32) -> io::Result<Disk> {
         let size = format!("size={mib}m");
         mount(
@@ -77,7 +80,7 @@ impl Island {
     }
 }
 
-/// A small disk; gone when dropped.
+/// A small tmpfs that is unmounted on drop.
 #[derive(Debug)]
 pub struct Disk {
     folder: PathBuf,
@@ -85,7 +88,7 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// Takes all room that is left, for as long as the file is open.
+    /// Fills all remaining space. The space is freed when the returned file is closed.
     pub fn fill(&self) -> io::Result<std::fs::File> {
         let mut ballast = tempfile::tempfile_in(&self.folder)?;
         match io::copy(&mut io::repeat(0).take(u64::from(self.mib) << 20), &mut ballast) {
@@ -97,7 +100,7 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        // Else it goes with the island.
+        // If this fails, the mount disappears with the namespace.
         let _ = umount2(&self.folder, MntFlags::MNT_DETACH);
     }
 }

@@ -1,21 +1,24 @@
-//! What tests stand on. A dev-dependency only (and xtask's): nothing that ships links it.
+//! Simulation and fault injection for tests. Only tests and xtask depend on this crate; no shipped binary
+//! links it.
 //!
 //! # What it is
-//! - [`sim`]: a seeded simulator. Whole clusters of the real `raft-host` core run in one thread under a virtual
-//!   clock, with a faulty network and faulty disks; histories are checked for linearizability.
-//! - [`process`], [`netns`], [`island`]: real processes, network namespaces, cut wires and full disks for black-box tests.
+//! - [`sim`]: a seeded simulator. Whole clusters of the real `raft-host` core run in one thread under a
+//!   virtual clock, with a faulty network and faulty disks. Histories are checked for linearizability.
+//! - [`process`], [`netns`], [`island`]: real processes, network namespaces, network partitions and full
+//!   disks for black-box tests.
 //!
-//! # What it deliberately does not know
-//! The services: the simulator runs whatever implements [`sim::Service`] (its own small register store, or a real
-//! server's core from that server's own simulation crate), and processes are given by path.
+//! # What it does not know
+//! This crate does not depend on any service. The simulator runs any implementation of [`sim::Service`]:
+//! either its own small register store, or a real server's core from that server's simulation crate.
+//! Processes are specified by path.
 //!
 //! # Entry points
 //! [`sim::run`], [`sim::run_many`], [`sim::registers`]; [`process::Process`]; [`netns::Namespace`].
 //!
 //! # Invariants
-//! 1. One seed, one run: everything random comes from the seed, everything timed from the virtual clock.
-//! 2. A checker's time-out is a failure, and a kind of fault that never happened in a whole run is a failure.
-//! 3. Every wait on something real is bounded, and whatever a helper started is gone when it is dropped.
+//! 1. A seed determines its run: all randomness comes from the seed, and all time from the virtual clock.
+//! 2. A checker timeout is a failure. So is a kind of fault that never occurred in a whole batch of seeds.
+//! 3. Every real-time wait is bounded, and a helper cleans up whatever it started when it is dropped.
 
 pub mod island;
 pub mod netns;

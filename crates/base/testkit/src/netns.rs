@@ -1,7 +1,8 @@
-//! Network namespaces: members on one machine with a network between them that can be cut.
+//! Network namespaces for running cluster members on one host, with a network between them that can be
+//! partitioned.
 //!
-//! It uses `ip` and `nft` as an administrator would, each call bounded. It needs root; [`available`] tells. Delay and
-//! reordering are not to be had here (these kernels have no netem).
+//! This module runs `ip` and `nft`, each with a timeout. It requires root; see [`available`]. Packet delay
+//! and reordering are not supported, because the test hosts' kernels have no netem.
 
 use std::net::Ipv4Addr;
 use std::process::Command;
@@ -10,27 +11,23 @@ use std::time::Duration;
 
 use crate::process::{ProcessError, run_bounded};
 
-/// Longest time for one `ip` or `nft`.
+/// Time limit for one `ip` or `nft` command.
 const WITHIN: Duration = Duration::from_secs(10);
 
 static NEXT: AtomicU32 = AtomicU32::new(0);
 
-/// What went wrong with a namespace.
+/// An error setting up or changing a namespace.
 #[derive(Debug, thiserror::Error)]
 pub enum NetnsError {
-    /// A tool could not run.
+    /// A command could not be run.
     #[error(transparent)]
     Process(#[from] ProcessError),
-    /// A tool refused.
+    /// A command exited with an error.
     #[error("`{command}` failed: {output}")]
-    Refused {
-        /// The command.
-        command: String,
-        /// What it said.
-        output: String,
-    },
+    Refused { command: String, output: String },
 }
 
+/// Runs a command, given as the program followed by its arguments, and returns its output.
 pub(crate) fn tool(words: &[&str]) -> Result<String, NetnsError> {
     let mut command = Command::new(words.first().copied().unwrap_or("ip"));
     command.args(words.get(1..).unwrap_or(&[]));
@@ -44,7 +41,7 @@ pub(crate) fn tool(words: &[&str]) -> Result<String, NetnsError> {
     })
 }
 
-/// Whether this process can make namespaces: it is root, and the tools are there.
+/// Returns whether this process can create namespaces, which requires root, `ip` and `nft`.
 pub fn available() -> bool {
     nix::unistd::geteuid().is_root()
         && tool(&["ip", "netns", "list"]).is_ok()
@@ -52,14 +49,14 @@ pub fn available() -> bool {
         && Namespace::new("probe").is_ok()
 }
 
-/// A network namespace with its loopback up. Deleted when dropped, and with it its links.
+/// A network namespace with its loopback interface up. Dropping it deletes the namespace and its links.
 #[derive(Debug)]
 pub struct Namespace {
     name: String,
 }
 
 impl Namespace {
-    /// Makes a namespace whose name begins with `label`; it is unique on this machine.
+    /// Creates a namespace whose name includes `label` and is unique on this host.
     pub fn new(label: &str) -> Result<Namespace, NetnsError> {
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         let name = format!("hearth-{label}-{}-{number}", std::process::id());
@@ -69,26 +66,27 @@ impl Namespace {
         Ok(namespace)
     }
 
-    /// Its name, as `ip netns` knows it.
+    /// Returns the name to use with `ip netns`.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// A command that will run inside.
+    /// Builds a command that runs inside the namespace.
     pub fn command(&self, program: &str) -> Command {
         let mut command = Command::new("ip");
         command.args(["netns", "exec", &self.name, program]);
         command
     }
 
-    /// Runs a short command inside and returns its output.
+    /// Runs a short command inside the namespace and returns its output.
     pub fn run(&self, words: &[&str]) -> Result<String, NetnsError> {
         let mut all = vec!["ip", "netns", "exec", &self.name];
         all.extend_from_slice(words);
         tool(&all)
     }
 
-    /// Drops every packet that comes from `address`, until [`Namespace::unblock`]. One direction only.
+    /// Drops every incoming packet from `address` until [`Namespace::unblock`] is called. Outgoing packets
+    /// are not affected.
     pub fn block(&self, address: Ipv4Addr) -> Result<(), NetnsError> {
         self.run(&["nft", "add", "table", "inet", "hearth_test"])?;
         let chain = "{ type filter hook input priority 0 ; policy accept ; }";
@@ -109,9 +107,9 @@ impl Namespace {
         Ok(())
     }
 
-    /// Lets everything through again.
+    /// Removes all blocks.
     pub fn unblock(&self) -> Result<(), NetnsError> {
-        // Adding first makes deleting work also when nothing was blocked.
+        // Add the table first, so that deleting it also succeeds if nothing was blocked.
         self.run(&["nft", "add", "table", "inet", "hearth_test"])?;
         self.run(&["nft", "delete", "table", "inet", "hearth_test"])?;
         Ok(())
@@ -120,12 +118,12 @@ impl Namespace {
 
 impl Drop for Namespace {
     fn drop(&mut self) {
-        // Nothing more can be done about a namespace that will not go.
+        // An error cannot be handled during drop, so it is ignored.
         drop(tool(&["ip", "netns", "delete", &self.name]));
     }
 }
 
-/// A switch with any number of namespaces on it, in a namespace of its own.
+/// Namespaces connected by a bridge, which has its own namespace.
 #[derive(Debug)]
 pub struct Network {
     switch: Namespace,
@@ -133,7 +131,7 @@ pub struct Network {
 }
 
 impl Network {
-    /// A network of `count` (at most 200) namespaces, with addresses 10.231.0.1 and up.
+    /// Creates a network of `count` namespaces (at most 200), with addresses from 10.231.0.1 upwards.
     pub fn new(label: &str, count: u8) -> Result<Network, NetnsError> {
         let switch = Namespace::new(&format!("{label}-switch"))?;
         switch.run(&["ip", "link", "add", "br0", "type", "bridge"])?;

@@ -1,4 +1,5 @@
-//! Real processes for black-box tests: started, watched, paused, killed; gone when the test ends.
+//! Starts, monitors, pauses and kills real processes for black-box tests. A process is killed when its handle
+//! is dropped.
 
 use std::borrow::BorrowMut;
 use std::fs::{self, File};
@@ -12,56 +13,44 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use test_env::wait;
 
-/// Lines of a log shown with an error.
+/// Number of trailing log lines included in an error.
 const LOG_LINES: usize = 40;
 
-/// What went wrong with a process.
+/// An error from managing a process.
 #[derive(Debug, thiserror::Error)]
 pub enum ProcessError {
-    /// It could not be started or signalled.
+    /// The process could not be started or signalled.
     #[error("process `{name}`: {source}")]
-    Io {
-        /// Its name.
-        name: String,
-        /// The system's error.
-        source: io::Error,
-    },
-    /// It ended although it should run.
+    Io { name: String, source: io::Error },
+    /// The process exited unexpectedly.
     #[error("process `{name}` ended ({status}); the end of its log:\n{log}")]
     Ended {
-        /// Its name.
         name: String,
-        /// How.
         status: ExitStatus,
-        /// The end of its log.
         log: String,
     },
-    /// Something did not happen in time.
+    /// An expected event did not happen in time.
     #[error("process `{name}`: {what} did not happen within {within:?}; the end of its log:\n{log}")]
     TimedOut {
-        /// Its name.
         name: String,
-        /// What was waited for.
         what: String,
-        /// How long.
         within: Duration,
-        /// The end of its log.
         log: String,
     },
 }
 
-/// A running process, with its output in a file. Killed when dropped.
+/// A running process whose output goes to a log file. It is killed on drop.
 #[derive(Debug)]
 pub struct Process {
     name: String,
     child: Child,
-    /// Whether its exit status was collected, after which its process id may be another process's.
+    /// Whether the exit status has been collected, after which the process id may be reused.
     is_reaped: bool,
     log: PathBuf,
 }
 
 impl Process {
-    /// Starts `command`, its output and errors appended to the file `log`.
+    /// Starts `command` and appends its stdout and stderr to the file `log`.
     pub fn spawn(
         name: &str,
         mut command: impl BorrowMut<Command>,
@@ -86,22 +75,20 @@ impl Process {
         })
     }
 
-    /// Its process id.
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// Its name.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Its output so far.
+    /// Returns the process's output so far.
     pub fn log(&self) -> String {
         String::from_utf8_lossy(&fs::read(&self.log).unwrap_or_default()).into_owned()
     }
 
-    /// The end of its log.
+    /// Returns the last lines of the log.
     pub fn log_tail(&self) -> String {
         let text = self.log();
         let lines: Vec<&str> = text.lines().collect();
@@ -118,20 +105,19 @@ impl Process {
         }
     }
 
-    /// Sends a signal.
     pub fn signal(&self, signal: Signal) -> Result<(), ProcessError> {
         let pid = Pid::from_raw(i32::try_from(self.child.id()).unwrap_or(0));
         kill(pid, signal).map_err(|e| self.io(e.into()))
     }
 
-    /// How it ended, when it has.
+    /// Returns the exit status if the process has exited.
     pub fn ended(&mut self) -> Result<Option<ExitStatus>, ProcessError> {
         let status = self.child.try_wait().map_err(|error| self.io(error))?;
         self.is_reaped = status.is_some();
         Ok(status)
     }
 
-    /// Fails with the end of its log if it has ended.
+    /// Fails with the tail of the log if the process has exited.
     pub fn check_alive(&mut self) -> Result<(), ProcessError> {
         match self.ended()? {
             None => Ok(()),
@@ -143,10 +129,11 @@ impl Process {
         }
     }
 
-    /// SIGKILL, and waits for the end. Also removes the shared memory that a preloaded libfaketime has no chance to.
+    /// Sends SIGKILL and waits for the exit. Also removes the shared memory of a preloaded libfaketime, which
+    /// gets no chance to clean up.
     pub fn kill(&mut self) -> Result<ExitStatus, ProcessError> {
         self.child.kill().map_err(|error| self.io(error))?;
-        // Before the wait, while the process id cannot be reused.
+        // Remove the files before waiting, while the process id in their names cannot be reused.
         if !self.is_reaped {
             for name in ["faketime_shm", "sem.faketime_sem"] {
                 let _ = fs::remove_file(format!("/dev/shm/{name}_{}", self.pid()));
@@ -156,17 +143,17 @@ impl Process {
         self.child.wait().map_err(|error| self.io(error))
     }
 
-    /// SIGSTOP: it stands still.
+    /// Pauses the process with SIGSTOP.
     pub fn pause(&self) -> Result<(), ProcessError> {
         self.signal(Signal::SIGSTOP)
     }
 
-    /// SIGCONT: it goes on.
+    /// Resumes the process with SIGCONT.
     pub fn resume(&self) -> Result<(), ProcessError> {
         self.signal(Signal::SIGCONT)
     }
 
-    /// SIGTERM, and waits for the end. An error leaves it running.
+    /// Sends SIGTERM and waits for the exit. On error, the process is left running.
     pub fn terminate(&mut self, within: Duration) -> Result<ExitStatus, ProcessError> {
         if !self.is_reaped {
             self.signal(Signal::SIGTERM)?;
@@ -174,12 +161,12 @@ impl Process {
         self.wait_for_exit(within)
     }
 
-    /// Waits for the end. An error leaves it running.
+    /// Waits for the process to exit. On error, the process is left running.
     pub fn wait_for_exit(&mut self, within: Duration) -> Result<ExitStatus, ProcessError> {
         self.wait_until("its end", within, Process::ended)
     }
 
-    /// Waits until it listens on `address`. Fails at once when it ends.
+    /// Waits until the process listens on `address`. Fails immediately if it exits.
     pub fn wait_for_port(&mut self, address: SocketAddr, within: Duration) -> Result<(), ProcessError> {
         self.wait_until(&format!("listening on {address}"), within, |process| {
             if TcpStream::connect_timeout(&address, Duration::from_millis(200)).is_ok() {
@@ -189,10 +176,11 @@ impl Process {
         })
     }
 
-    /// Waits until its log contains `text`. Fails at once when it ends without that.
+    /// Waits until the log contains `text`. Fails immediately if the process exits without having logged it.
     pub fn wait_for_log(&mut self, text: &str, within: Duration) -> Result<(), ProcessError> {
         self.wait_until(&format!("`{text}` in its log"), within, |process| {
-            // First, because the text may be the last that it writes.
+            // Check for an exit before reading the log, because `text` may be the last thing that the process
+            // writes.
             let alive = process.check_alive();
             if process.log().contains(text) {
                 return Ok(Some(()));
@@ -201,7 +189,7 @@ impl Process {
         })
     }
 
-    /// An error of `check` ends the wait at once.
+    /// Polls `check` until it returns a value. An error from `check` ends the wait immediately.
     fn wait_until<T>(
         &mut self,
         what: &str,
@@ -224,12 +212,13 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // It may have ended already.
+        // The process may already have exited, so errors are ignored.
         drop(self.kill());
     }
 }
 
-/// Runs a short command to its end; kills it after `within`. Returns its exit status and its output.
+/// Runs a short command to completion and returns its exit status and output. Kills it if it exceeds the
+/// timeout.
 pub fn run_bounded(
     name: &str,
     mut command: Command,

@@ -1,4 +1,5 @@
-//! The quick loop's share of the simulation; `cargo xtask sim --seeds 500` runs the rest.
+//! Runs a small number of simulation seeds as part of the ordinary tests. `cargo xtask sim --seeds 500` runs
+//! more.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use testkit::sim::registers::{self as sim, Bug};
@@ -35,11 +36,12 @@ fn every_planted_bug_is_found_within_its_budget() {
 #[test]
 fn seeds_that_once_failed_pass() {
     let found = [
-        // raft-engine's block cache, shared by all members on one thread (decision 0012).
+        // All members share one thread, and therefore raft-engine's block cache
+        // (docs/decisions/0012-one-host-per-thread.md).
         (1000, 5),
-        // A snapshot described before a membership change, and sent after it.
+        // A snapshot's metadata is captured before a membership change, and the snapshot is sent after it.
         (183, 5),
-        // A leader that applies its own removal and leads on.
+        // A leader applies its own removal and continues to lead.
         (10_004, 3),
         // A removed member stops, and the leader fails before a follower knows that the removal is committed.
         (3804, 3),

@@ -1,4 +1,4 @@
-//! Importing and exporting DNSSEC keys, and choosing their algorithm and the proof of nonexistence: wire types and calls.
+//! Wire types and client calls for DNSSEC: key import and export, algorithm rollover and denial of existence.
 
 use hearth_service::rest::RestError;
 use reqwest::Method;
@@ -47,7 +47,7 @@ pub struct Denial {
 }
 
 impl Denial {
-    /// A mode without salt and extra iterations.
+    /// Creates settings for `mode` with no salt and no extra iterations.
     #[must_use]
     pub fn new(mode: DenialMode) -> Self {
         Self {
@@ -99,7 +99,7 @@ pub enum Algorithm {
 }
 
 impl Algorithm {
-    /// All that FlashDNS signs with.
+    /// All algorithms that FlashDNS can sign with.
     pub const ALL: &[Self] = &[
         Self::RsaSha256,
         Self::RsaSha512,
@@ -108,13 +108,13 @@ impl Algorithm {
         Self::Ed25519,
     ];
 
-    /// Its number in DNSKEY and DS records.
+    /// Returns the algorithm number used in DNSKEY and DS records.
     #[must_use]
     pub fn number(self) -> u8 {
         self as u8
     }
 
-    /// The algorithm with a number.
+    /// Looks up an algorithm by its number.
     #[must_use]
     pub fn from_number(number: u8) -> Option<Self> {
         Self::ALL
@@ -123,7 +123,7 @@ impl Algorithm {
             .find(|algorithm| algorithm.number() == number)
     }
 
-    /// Its mnemonic in lower case.
+    /// Returns the algorithm's mnemonic in lower case.
     #[must_use]
     pub fn name(self) -> String {
         format!("{self:?}").to_ascii_lowercase()
@@ -139,7 +139,7 @@ pub struct SetAlgorithm {
     pub algorithm: Algorithm,
 }
 
-/// How far an algorithm rollover is (RFC 6781, 4.1.4).
+/// The stage of an algorithm rollover (RFC 6781, 4.1.4).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
@@ -149,7 +149,7 @@ pub enum RolloverStage {
     NewSignatures,
     /// All keys are in the DNSKEY set. The DS in the parent zone is replaced in this stage.
     NewKeys,
-    /// Both algorithms sign; the old keys have left the DNSKEY set.
+    /// Both algorithms sign; the old keys have been removed from the DNSKEY set.
     OldSignatures,
 }
 
@@ -159,9 +159,9 @@ pub enum RolloverStage {
 pub struct AlgorithmRollover {
     /// The new algorithm.
     pub algorithm: Algorithm,
-    /// How far it is.
+    /// The current stage.
     pub stage: RolloverStage,
-    /// When the next step is due, in Unix seconds. Absent while the new DS awaits its confirmation.
+    /// When the next step is due, in Unix seconds. Absent while the new DS record is waiting to be confirmed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ready_s: Option<u64>,
 }
@@ -195,7 +195,7 @@ impl std::fmt::Debug for ExportedKey {
 pub struct ExportedKeys {
     /// Name of the zone, with the trailing dot.
     pub zone: String,
-    /// Its keys, oldest first.
+    /// The zone's keys, oldest first.
     pub keys: Vec<ExportedKey>,
 }
 
@@ -208,7 +208,7 @@ pub struct ImportedKey {
     /// published, until signatures made with it have expired.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub private_key: Option<String>,
-    /// The DNSKEY record, or only its data. It gives the key's role and algorithm.
+    /// The DNSKEY record, or only its data. It determines the key's role and algorithm.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dnskey: Option<String>,
     /// The role of a key without `dnskey`. A combined signing key is a KSK.
@@ -218,7 +218,7 @@ pub struct ImportedKey {
 }
 
 impl ImportedKey {
-    /// A private key with its role.
+    /// Creates a key from a private key and its role.
     #[must_use]
     pub fn new(private_key: impl Into<String>, role: KeyRole) -> Self {
         Self {
@@ -249,7 +249,6 @@ pub struct ImportKeys {
 }
 
 impl ImportKeys {
-    /// An import of these keys.
     #[must_use]
     pub fn new(keys: Vec<ImportedKey>) -> Self {
         Self { keys }
@@ -257,10 +256,7 @@ impl ImportKeys {
 }
 
 impl DnsClient {
-    /// Starts an algorithm rollover, unless the zone has this algorithm or is changing to it.
-    ///
-    /// # Errors
-    /// [`RestError`].
+    /// Starts an algorithm rollover, unless the zone already uses this algorithm or is changing to it.
     pub async fn set_algorithm(&self, zone: &str, algorithm: Algorithm) -> Result<DnssecStatus, RestError> {
         let request = self
             .rest
@@ -268,10 +264,7 @@ impl DnsClient {
         self.rest.json(request.json(&SetAlgorithm { algorithm })).await
     }
 
-    /// A zone's keys with their private parts.
-    ///
-    /// # Errors
-    /// [`RestError`].
+    /// Exports a zone's keys, including the private keys.
     pub async fn export_keys(&self, zone: &str) -> Result<ExportedKeys, RestError> {
         let request = self
             .rest
@@ -279,10 +272,7 @@ impl DnsClient {
         self.rest.json(request).await
     }
 
-    /// Adds keys to a zone, and starts signing it if it is not signed.
-    ///
-    /// # Errors
-    /// [`RestError`].
+    /// Adds keys to a zone, and starts signing the zone if it is unsigned.
     pub async fn import_keys(&self, zone: &str, keys: &ImportKeys) -> Result<DnssecStatus, RestError> {
         let request = self
             .rest
@@ -290,19 +280,13 @@ impl DnsClient {
         self.rest.json(request.json(keys)).await
     }
 
-    /// The DNSSEC state of a signed zone.
-    ///
-    /// # Errors
-    /// [`RestError`].
+    /// Returns the DNSSEC state of a signed zone.
     pub async fn dnssec_status(&self, zone: &str) -> Result<DnssecStatus, RestError> {
         let request = self.rest.request(Method::GET, &format!("{}/dnssec", path(zone)));
         self.rest.json(request).await
     }
 
-    /// Chooses how a signed zone proves that a name does not exist.
-    ///
-    /// # Errors
-    /// [`RestError`].
+    /// Sets how a signed zone proves that a name does not exist.
     pub async fn set_denial(&self, zone: &str, denial: &Denial) -> Result<DnssecStatus, RestError> {
         let request = self
             .rest

@@ -10,9 +10,9 @@ use utoipa::ToSchema;
 
 use crate::DnsClient;
 
-/// Largest total size of a zone file and the files that it includes, in bytes.
+/// Maximum total size of a zone file and the files that it includes.
 pub const MAX_IMPORT_BYTES: usize = 128 << 20;
-/// A million records take minutes on a busy cluster.
+/// Longer than the default timeout, because importing a million records takes minutes on a busy cluster.
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// Parameters for importing a zone file.
@@ -22,7 +22,7 @@ const IMPORT_TIMEOUT: Duration = Duration::from_secs(900);
 pub struct ImportZone {
     /// The text of the zone file.
     pub file: String,
-    /// The text of each included file, by the name that `$INCLUDE` gives it.
+    /// The text of each included file, keyed by the name used in `$INCLUDE`.
     #[serde(default)]
     pub includes: BTreeMap<String, String>,
     /// Only report what would change.
@@ -37,18 +37,18 @@ pub struct ImportZone {
     pub project: Option<Name>,
 }
 
-/// Lines of one file that were skipped or reinterpreted for one reason.
+/// A group of lines in one file that were skipped or reinterpreted for the same reason.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct ImportNote {
-    /// The reason.
+    /// Why the lines were skipped or reinterpreted.
     pub reason: String,
     /// The included file. Absent for the main file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub file: Option<String>,
-    /// Line numbers, from 1; at most the first 1000.
+    /// The line numbers, starting at 1. At most the first 1000 are listed.
     pub lines: Vec<usize>,
-    /// The number of lines.
+    /// The total number of affected lines.
     pub count: usize,
 }
 
@@ -67,8 +67,8 @@ pub struct ImportReport {
     pub unchanged: usize,
     /// Number of RRsets skipped because the server manages them: the SOA and NS of a project's built-in zone.
     pub passed_over: usize,
-    /// Number of transactions used. An import into a primary zone is atomic at any size. In a built-in zone each transaction is,
-    /// and importing the file again completes an interrupted import.
+    /// Number of transactions used. An import into a primary zone is atomic at any size. In a built-in zone
+    /// only each transaction is atomic, and importing the file again completes an interrupted import.
     pub transactions: usize,
     /// True if nothing was changed because this was a dry run.
     pub dry_run: bool,
@@ -88,7 +88,7 @@ impl DnsClient {
     /// Replaces a zone's records with those of a zone file, and reports skipped lines.
     ///
     /// # Errors
-    /// [`RestError`]; one that concerns a file names it, with line and column.
+    /// An error in a file includes the file's name, line and column.
     pub async fn import_zone_with(&self, zone: &str, import: &ImportZone) -> Result<ImportReport, RestError> {
         let path = format!("/v1/zones/{}/import", crate::zone_segment(zone));
         let request = self.rest.request(Method::POST, &path).timeout(IMPORT_TIMEOUT);

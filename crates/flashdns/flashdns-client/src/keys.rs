@@ -1,4 +1,5 @@
-//! TSIG keys with limits: wire types and calls.
+//! Wire types and client calls for TSIG keys, which can be limited to projects, zones, names and record
+//! types.
 
 use hearth_service::rest::{RestError, segment};
 use hearth_types::Name;
@@ -112,28 +113,19 @@ struct Keys {
 }
 
 impl DnsClient {
-    /// The TSIG keys that the caller may see, with their limits.
-    ///
-    /// # Errors
-    /// [`RestError`].
+    /// Lists the TSIG keys that the caller may see, with their limits.
     pub async fn list_key_details(&self) -> Result<Vec<KeyDetails>, RestError> {
         let list: Keys = self.rest.json(self.rest.request(Method::GET, "/v1/keys")).await?;
         Ok(list.keys)
     }
 
-    /// One TSIG key.
-    ///
-    /// # Errors
-    /// [`RestError`].
+    /// Returns the TSIG key with this name.
     pub async fn get_key(&self, name: &str) -> Result<KeyDetails, RestError> {
         let path = format!("/v1/keys/{}", segment(name));
         self.rest.json(self.rest.request(Method::GET, &path)).await
     }
 
-    /// Creates a TSIG key; the response has its secret.
-    ///
-    /// # Errors
-    /// [`RestError`].
+    /// Creates a TSIG key. The response includes the key's secret.
     pub async fn create_key_with(&self, key: &CreateKey) -> Result<MadeKey, RestError> {
         let request = self.rest.request(Method::POST, "/v1/keys");
         self.rest.json(request.json(key)).await

@@ -1,6 +1,6 @@
-//! What others need to talk to FlashDNS: wire types of its REST interface and a typed client of it.
+//! The wire types of FlashDNS's REST API, and a typed client for it.
 //!
-//! It does not know what a record means, how zones are stored or answered, nor where a token comes from.
+//! This crate does not interpret records, store or serve zones, or obtain tokens.
 //!
 //! Entry points: [`DnsClient`]; [`types`], [`zones`], [`records`], [`keys`], [`dnssec`], [`import`].
 //!
@@ -18,7 +18,8 @@ pub mod zones;
 pub use rest::DnsClient;
 pub use tolerance::TOLERANCE;
 
-/// A zone as one segment of a path. URLs drop the segment `.`, so the root is spelled as in PowerDNS's API.
+/// Encodes a zone name as one URL path segment. URL normalisation removes the segment `.`, so the root zone
+/// is written as `=2E`, as in PowerDNS's API.
 fn zone_segment(zone: &str) -> String {
     hearth_service::rest::segment(if zone == "." { "=2E" } else { zone })
 }

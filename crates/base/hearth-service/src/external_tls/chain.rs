@@ -1,7 +1,7 @@
-//! Path validation (RFC 5280 section 6.1) for leaf certificates that Go accepts and webpki refuses by policy.
+//! Path validation (RFC 5280 section 6.1) for leaf certificates that Go accepts but webpki rejects by policy.
 //!
-//! `openssl x509 -req` makes version 1 certificates, and `openssl req -x509` marks its output as a CA. All other
-//! certificates go through webpki alone.
+//! `openssl x509 -req` creates version 1 certificates, and `openssl req -x509` marks its output as a CA. All
+//! other certificates are verified by webpki alone.
 
 use rustls::CertificateError;
 use rustls::pki_types::{CertificateDer, UnixTime};
@@ -9,7 +9,7 @@ use x509_parser::extensions::ParsedExtension;
 use x509_parser::oid_registry::{OID_PKCS1_SHA1WITHRSA, OID_SHA1_WITH_RSA};
 use x509_parser::prelude::{FromDer, X509Certificate, X509Version};
 
-/// Most intermediate certificates that a peer may present.
+/// Maximum number of intermediate certificates considered in a peer's chain.
 const MAX_INTERMEDIATES: usize = 6;
 
 /// What a certificate is presented for.
@@ -26,7 +26,7 @@ pub(super) fn parse<'a>(cert: &'a CertificateDer<'_>) -> Result<X509Certificate<
         .map_err(|_| CertificateError::BadEncoding)
 }
 
-/// Whether webpki refuses this leaf whoever signed it.
+/// Returns whether webpki rejects this leaf regardless of its issuer.
 pub(super) fn is_unusual(leaf: &X509Certificate<'_>) -> bool {
     let any_usage = matches!(leaf.extended_key_usage(), Ok(Some(usage)) if usage.value.any);
     leaf.version() == X509Version::V1 || leaf.is_ca() || any_usage
@@ -48,7 +48,7 @@ pub(super) fn verify(
         check(cert, usage, now)?;
         let is_root =
             |root: &X509Certificate<'_>| root.tbs_certificate.as_ref() == cert.tbs_certificate.as_ref();
-        // A version 1 root cannot say that it is a CA.
+        // A version 1 certificate has no extensions, so such a root cannot be marked as a CA.
         let is_issuer = |root: &X509Certificate<'_>| {
             (root.is_ca() || root.version() == X509Version::V1)
                 && issued(root, cert, depth)
@@ -65,7 +65,7 @@ pub(super) fn verify(
     Err(CertificateError::UnknownIssuer)
 }
 
-/// The checks that concern one certificate alone.
+/// Checks the validity period and extensions of a single certificate.
 fn check(cert: &X509Certificate<'_>, usage: Usage, now: UnixTime) -> Result<(), CertificateError> {
     let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
     if now < cert.validity().not_before.timestamp() {
@@ -90,7 +90,7 @@ fn check(cert: &X509Certificate<'_>, usage: Usage, now: UnixTime) -> Result<(), 
             | ParsedExtension::KeyUsage(_)
             | ParsedExtension::SubjectAlternativeName(_) => {}
             ParsedExtension::ParseError { .. } => return Err(CertificateError::BadEncoding),
-            // Name constraints are not evaluated here, so they must not be passed over.
+            // Name constraints are not evaluated here, so a certificate that has them must be rejected.
             ParsedExtension::NameConstraints(_) => return Err(CertificateError::UnhandledCriticalExtension),
             _ if extension.critical => return Err(CertificateError::UnhandledCriticalExtension),
             _ => {}
@@ -99,7 +99,8 @@ fn check(cert: &X509Certificate<'_>, usage: Usage, now: UnixTime) -> Result<(), 
     Ok(())
 }
 
-/// Whether `issuer` signed `cert`, and may do so with `depth` CAs below it.
+/// Returns whether `issuer` signed `cert` and is allowed to with `depth` CAs below it. SHA-1 signatures are
+/// rejected.
 fn issued(issuer: &X509Certificate<'_>, cert: &X509Certificate<'_>, depth: usize) -> bool {
     let constraints = issuer.basic_constraints().ok().flatten();
     let max_depth = constraints.and_then(|constraints| constraints.value.path_len_constraint);

@@ -1,4 +1,4 @@
-//! Verifies the other side's certificate as [`TlsSettings`] asks.
+//! Verifies a peer's certificate according to [`TlsSettings`].
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ use crate::tls::{name_of, server_name};
 
 #[derive(Debug)]
 pub(super) struct Verifier {
-    /// `None`: clients are not asked for a certificate, and servers are not verified.
+    /// If `None`, clients are not asked for a certificate and servers are not verified.
     trust: Option<Trust>,
     revoked_serials: Vec<Vec<u8>>,
     settings: TlsSettings,
@@ -97,7 +97,8 @@ impl Verifier {
         Ok(())
     }
 
-    /// rustls's own signature checks parse the certificate with webpki, which refuses version 1.
+    /// Verifies a TLS 1.2 handshake signature. rustls's own check cannot be used, because it parses the
+    /// certificate with webpki, which rejects version 1.
     fn tls12(
         &self,
         message: &[u8],

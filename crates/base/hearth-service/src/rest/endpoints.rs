@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use reqwest::Url;
 
-/// At least one base URL, without a trailing slash, and which of them is in use.
+/// One or more base URLs, without trailing slashes, and the index of the one in use.
 #[derive(Debug)]
 pub(super) struct Endpoints {
     urls: Vec<String>,
@@ -12,7 +12,8 @@ pub(super) struct Endpoints {
 }
 
 impl Endpoints {
-    /// An invalid URL is kept as it is: the first request reports it.
+    /// Parses a comma-separated list. An invalid URL is stored unchanged, and the first request reports the
+    /// error.
     pub(super) fn parse(list: &str) -> Self {
         let normalize = |text: &str| {
             let url = Url::parse(text).map_or_else(|_| text.to_owned(), String::from);
@@ -41,7 +42,7 @@ impl Endpoints {
         self.current.store(index, Ordering::Relaxed);
     }
 
-    /// The path and query of a URL below one of the endpoints.
+    /// Returns the path and query of `url` if it is below one of the endpoints.
     pub(super) fn split(&self, url: &Url) -> Option<String> {
         let mut rests = self
             .urls

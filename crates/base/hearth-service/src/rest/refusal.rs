@@ -1,4 +1,4 @@
-//! Reads error responses.
+//! Parses error responses.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::error::{ErrorBody, ErrorDetail, ErrorKind};
 
-/// How many refusals of this process [`reason_of`] knows.
+/// Maximum number of recent error responses that are remembered for [`reason_of`].
 const MAX_RECENT: usize = 1024;
 
 struct Refusal {
@@ -18,8 +18,8 @@ struct Refusal {
 
 static RECENT: Mutex<VecDeque<Refusal>> = Mutex::new(VecDeque::new());
 
-/// Reads the body of an error response, unless it is in another format. A kind that this version does not know is
-/// replaced by that of the status.
+/// Parses the body of an error response, or returns `None` if it is in another format. An error kind that
+/// this version does not know is replaced by the kind that the HTTP status implies.
 #[must_use]
 pub fn parse(status: StatusCode, body: &[u8]) -> Option<ErrorDetail> {
     let mut body: Value = serde_json::from_slice(body).ok()?;
@@ -36,8 +36,8 @@ pub fn parse(status: StatusCode, body: &[u8]) -> Option<ErrorDetail> {
     Some(detail)
 }
 
-/// The reason of a recent refusal. This serves the released error types of PlasmaVMC's and Aegis's clients, which have
-/// the request's id but cannot gain a field.
+/// Returns the `reason` of a recent error response. This exists for the published error types of the
+/// PlasmaVMC and Aegis clients, which hold the request id but cannot gain another field.
 #[must_use]
 pub fn reason_of(request_id: &str) -> Option<String> {
     let recent = RECENT.lock().unwrap_or_else(PoisonError::into_inner);
@@ -45,7 +45,7 @@ pub fn reason_of(request_id: &str) -> Option<String> {
     Some(refusal.reason.clone())
 }
 
-/// The kind of a response that does not name one.
+/// Returns the error kind that an HTTP status implies, for responses that do not name one.
 #[must_use]
 pub const fn kind_of(status: StatusCode) -> ErrorKind {
     match status.as_u16() {

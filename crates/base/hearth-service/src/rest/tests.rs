@@ -1,10 +1,13 @@
+//! Tests of the REST client's failover, retries and write-back of unknown fields.
+
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::*;
 use crate::server::{Listener, ServeOptions, serve};
 use crate::tasks::{Kind, Tasks};
 
-/// Serves every path with `status`, and counts the requests to `/v1/x`.
+/// Starts a server that responds to every path with `status`. Returns its URL and a counter of the requests
+/// to `/v1/x`.
 async fn start(tasks: &Tasks, status: u16) -> (String, Arc<AtomicUsize>) {
     let calls = Arc::new(AtomicUsize::new(0));
     let counter = calls.clone();

@@ -1,9 +1,10 @@
 //! Repairs the HTTP/2 `:authority` of gRPC clients that send their dial target in it.
 //!
-//! grpc-go servers accept any value, so etcd's clients got away with `http://127.0.0.1:2379` (3.4) and
-//! `#initially=[...]` (3.5.0). The h2 crate resets such streams and has no option to allow them, so the value is replaced
-//! before h2 sees it. The replacement has the same decoded length, which keeps the HPACK tables of both ends in step
-//! (RFC 7541 section 4.1). A connection whose first request needs no repair is not inspected further.
+//! grpc-go servers accept any value, so etcd's clients send invalid ones such as `http://127.0.0.1:2379`
+//! (3.4) and `#initially=[...]` (3.5.0). The h2 crate resets such streams and has no option to allow them, so
+//! the value is replaced before h2 sees it. The replacement has the same decoded length, which keeps the
+//! HPACK tables of both ends in sync (RFC 7541 section 4.1). A connection whose first request needs no repair
+//! is not inspected further.
 
 use std::io;
 use std::ops::Range;
@@ -32,7 +33,8 @@ enum State {
     #[default]
     Preface,
     FirstRequest,
-    /// The client sends the value again whenever its table has evicted it.
+    /// The first request needed repair. Later ones are inspected too, because the client sends the value
+    /// again whenever its HPACK table has evicted it.
     Repairing,
     PassThrough,
 }
@@ -53,7 +55,7 @@ impl Filter {
         }
     }
 
-    /// Moves the preface or one frame to the output. `None`: nothing more can be inspected now.
+    /// Moves the preface or one frame to the output. Returns `None` if nothing more can be inspected now.
     fn step(&mut self) -> Option<()> {
         match self.state {
             State::PassThrough => return None,
@@ -91,7 +93,7 @@ impl Filter {
     }
 }
 
-/// The HEADERS frame with a valid authority, if it has an invalid one.
+/// Returns a copy of a HEADERS frame with its invalid authority replaced, or `None` if it needs no repair.
 fn repair(frame: &[u8]) -> Option<Vec<u8>> {
     let flags = *frame.get(4)?;
     let start = FRAME_HEADER + usize::from(flags & PADDED != 0) + 5 * usize::from(flags & PRIORITY != 0);
@@ -106,7 +108,8 @@ fn repair(frame: &[u8]) -> Option<Vec<u8>> {
     Some(repaired)
 }
 
-/// A string literal of `count` times `0`. Its Huffman code, five zero bits, is the shortest, so the frame never grows.
+/// Encodes a string literal of `count` `0` characters. The Huffman code for `0`, five zero bits, is among the
+/// shortest, so the frame never grows.
 fn zeros(count: usize) -> Vec<u8> {
     let bits = 5 * count;
     let mut literal = encode_integer(bits.div_ceil(8), 7);
@@ -118,14 +121,14 @@ fn zeros(count: usize) -> Vec<u8> {
     literal
 }
 
-/// A position in a header block (RFC 7541 sections 5 and 6).
+/// A cursor over an HPACK header block (RFC 7541 sections 5 and 6).
 struct Block<'a> {
     frame: &'a [u8],
     at: usize,
 }
 
 impl Block<'_> {
-    /// The first literal `:authority`, and where its encoded value is.
+    /// Returns the first literal `:authority` value and the byte range of its encoding.
     fn authority(&mut self) -> Option<(Vec<u8>, Range<usize>)> {
         loop {
             let (prefix_bits, is_literal) = match self.frame.get(self.at)? {
@@ -171,7 +174,7 @@ impl Block<'_> {
         None
     }
 
-    /// Whether the next string is Huffman-coded, and its bytes.
+    /// Reads a string literal. Returns whether it is Huffman-coded, and its encoded bytes.
     fn string(&mut self) -> Option<(bool, &[u8])> {
         let huffman = self.frame.get(self.at)? & HUFFMAN != 0;
         let length = self.integer(7)?;
@@ -267,7 +270,8 @@ mod tests {
         [&length[1..], &[HEADERS, 4, 0, 0, 0, 1], block].concat()
     }
 
-    /// POST, the authority as an indexed literal, and a header after it.
+    /// Builds a POST request with `authority` as an incrementally indexed literal, followed by another
+    /// header.
     fn request(authority: &str) -> Vec<u8> {
         let length = encode_integer(authority.len(), 7);
         headers(

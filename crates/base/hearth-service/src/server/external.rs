@@ -1,4 +1,5 @@
-//! Serves connections that were accepted outside Hearth's PKI, by a server that runs with its user's own certificates or none.
+//! Serves connections that were accepted outside Hearth's PKI, by a server that uses operator-supplied
+//! certificates or no TLS.
 
 use std::net::SocketAddr;
 
@@ -9,7 +10,8 @@ use crate::socket::Stream;
 use crate::tasks::{Tasks, chain};
 use crate::tls::CommonName;
 
-/// Marks a request served by [`serve_external`]. It never carries a [`crate::tls::PeerIdentity`], whatever its certificate says.
+/// Marks a request served by [`serve_external`]. Such a request never carries a [`crate::tls::PeerIdentity`],
+/// whatever its certificate contains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ExternalClient {
     /// Whether the connection uses TLS.
@@ -18,13 +20,12 @@ pub struct ExternalClient {
 
 /// A connection whose TLS handshake, if any, is complete.
 pub struct ExternalConnection {
-    /// The connection.
     pub stream: Box<dyn Stream>,
     /// The client's address.
     pub remote: SocketAddr,
-    /// Put into every request's extensions.
+    /// Added to every request's extensions.
     pub client: ExternalClient,
-    /// The same, if the client's certificate was verified and names a user.
+    /// Also added to the extensions, if the client's certificate was verified and names a user.
     pub common_name: Option<CommonName>,
 }
 
@@ -34,7 +35,8 @@ impl std::fmt::Debug for ExternalConnection {
     }
 }
 
-/// Serves one connection as [`super::serve`] does, until it ends or `tasks` has stopped and its calls have drained.
+/// Serves one connection like [`super::serve`], until it closes or `tasks` has stopped and its requests have
+/// drained.
 #[crate::boxed]
 pub async fn serve_external(
     connection: ExternalConnection,

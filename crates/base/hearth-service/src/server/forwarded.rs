@@ -8,15 +8,17 @@ use super::Peer;
 
 /// The identity of the API proxy.
 pub const PROXY_IDENTITY: &str = "service/api";
-/// The header in which the proxy gives the client's IP address. Ignored from every other peer.
+/// The header in which the proxy passes the client's IP address. It is ignored if any other peer sends it.
 pub const CLIENT_ADDRESS: HeaderName = HeaderName::from_static("x-hearth-client-address");
 
 pub(super) fn is_proxy(peer: &Peer) -> bool {
     matches!(peer, Peer::Certificate(identity, _) if identity.path == PROXY_IDENTITY)
 }
 
-/// The client of a request. The proxy's certificate authenticates the header only: a request with it is anonymous, so a
-/// client without a token never acts as a service.
+/// Returns the address and identity of the client that a request comes from.
+///
+/// The proxy's certificate authenticates only the address header. A request that has the header is treated as
+/// anonymous, so that a client without a token can never act with the proxy's service identity.
 pub(super) fn client(headers: &HeaderMap, remote: SocketAddr, peer: Peer) -> (SocketAddr, Peer) {
     if !is_proxy(&peer) {
         return (remote, peer);
@@ -24,7 +26,7 @@ pub(super) fn client(headers: &HeaderMap, remote: SocketAddr, peer: Peer) -> (So
     let header = headers.get(CLIENT_ADDRESS).and_then(|value| value.to_str().ok());
     match header.and_then(|text| text.parse::<IpAddr>().ok()) {
         Some(address) => (SocketAddr::new(address, 0), Peer::Anonymous),
-        // The proxy's own calls, such as the renewal of its certificate.
+        // Without the header, the request is the proxy's own, such as the renewal of its certificate.
         None if !headers.contains_key(CLIENT_ADDRESS) => (remote, peer),
         None => (remote, Peer::Anonymous),
     }
@@ -36,6 +38,7 @@ mod tests {
     use crate::machines::PeerNames;
     use crate::tls::PeerIdentity;
 
+    /// Returns the resolved client IP address and whether the request is treated as anonymous.
     fn resolve(path: &str, header: Option<&'static str>) -> (String, bool) {
         let identity = PeerIdentity {
             trust_domain: "hearth.internal".into(),

@@ -1,8 +1,8 @@
 //! Runs an HTTP/2 connection and all its streams in one task.
 //!
-//! With a task for each stream, most of a short call's CPU time goes to waking threads, to h2's connection lock and to one
-//! write for each response. Here the streams are polled between two polls of the connection, and whatever they have sent
-//! leaves in one write.
+//! With one task per stream, most of a short request's CPU time is spent on waking threads, on h2's
+//! connection lock and on one write per response. Here the streams are polled between two polls of the
+//! connection, and all their output is sent in a single write.
 
 use std::io;
 use std::pin::Pin;
@@ -19,11 +19,11 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::socket::Stream;
 
-/// Output that is collected before it is written.
+/// Maximum amount of output that is buffered before it is written to the socket.
 const MAX_BUFFERED: usize = 128 << 10;
-/// A larger buffer is freed once it is empty.
+/// A buffer with a larger capacity is freed once it is empty.
 const KEPT_CAPACITY: usize = 16 << 10;
-/// Polls of the connection before other tasks get the thread.
+/// Maximum number of polling rounds before the task yields to other tasks.
 const MAX_ROUNDS: usize = 16;
 
 /// Bits of [`Wakeups::state`].
@@ -31,7 +31,7 @@ const CONNECTION: u8 = 1;
 const STREAMS: u8 = 2;
 const RUNNING: u8 = 4;
 
-/// Gives hyper's streams to a [`Driver`], or by default to the runtime.
+/// Hands hyper's stream futures to a [`Driver`]. The default value spawns them on the runtime instead.
 #[derive(Clone, Default)]
 pub(super) struct Executor(Option<Arc<Shared>>);
 
@@ -49,7 +49,8 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Executo
 
 struct Shared {
     new_streams: Mutex<Vec<BoxFuture<'static, ()>>>,
-    /// An HTTP/1 connection is not buffered: after an upgrade it outlives the driver.
+    /// Only HTTP/2 output is buffered, because an upgraded HTTP/1 connection outlives the driver that would
+    /// flush it.
     is_http2: AtomicBool,
     socket: Mutex<Socket>,
 }
@@ -86,7 +87,7 @@ impl Socket {
     }
 }
 
-/// The socket as hyper sees it. The [`Driver`] flushes it.
+/// The socket that hyper uses. Writes are buffered until the [`Driver`] flushes them.
 struct Buffered(Arc<Shared>);
 
 impl AsyncRead for Buffered {
@@ -147,7 +148,8 @@ impl AsyncWrite for Buffered {
     }
 }
 
-/// Which parts of the task want a poll. The task is not woken while it runs: tokio would hand it to another thread.
+/// Tracks whether the connection or the streams need to be polled. The task is not woken while it is running,
+/// because tokio would then move it to another thread.
 #[derive(Default)]
 struct Wakeups {
     state: AtomicU8,
@@ -155,12 +157,13 @@ struct Wakeups {
 }
 
 impl Wakeups {
-    /// Whether the part was woken since this was last asked.
+    /// Clears the wake-up bit `part` and returns whether it was set.
     fn take(&self, part: u8) -> bool {
         self.state.fetch_and(!part, Ordering::AcqRel) & part != 0
     }
 }
 
+/// A waker that sets one bit of [`Wakeups::state`], and wakes the task if it was idle.
 struct PartWaker(Arc<Wakeups>, u8);
 
 impl Wake for PartWaker {
@@ -185,7 +188,7 @@ pub(super) struct Driver {
 }
 
 impl Driver {
-    /// A driver, with the socket and the executor that hyper must be given.
+    /// Creates a driver, and the socket and executor to pass to hyper.
     pub(super) fn new(stream: Box<dyn Stream>) -> (Self, Box<dyn Stream>, Executor) {
         let shared = Arc::new(Shared {
             new_streams: Mutex::default(),
@@ -241,7 +244,7 @@ impl Driver {
         if self.shared.is_http2.load(Ordering::Relaxed) {
             let mut socket = lock(&self.shared.socket);
             let was_full = socket.buffer.len() == MAX_BUFFERED;
-            // h2 may be waiting for the room, and the socket will not tell it.
+            // h2 may be waiting for buffer space, and the socket does not wake it when this flush frees some.
             if socket.poll_flush(&mut of_connection)?.is_ready() && was_full {
                 wakeups.state.fetch_or(CONNECTION, Ordering::AcqRel);
             }

@@ -1,7 +1,8 @@
-//! Lingering close for a connection that the server ends (RFC 9112, section 9.6).
+//! Lingering close for connections that the server closes first (RFC 9112, section 9.6).
 //!
-//! A closed socket answers further data with a reset. The client's next write then fails, and it drops responses that it
-//! has received but not read. So the server closes only its sending side, and reads until the client has closed too.
+//! A closed socket responds to further data with a reset. The client's next write then fails, and the client
+//! drops responses that it has received but not yet read. The server therefore closes only its sending side
+//! and keeps reading until the client has closed too.
 
 use std::io;
 use std::pin::Pin;
@@ -16,8 +17,8 @@ use crate::socket::Stream;
 
 pub(super) struct Lingering {
     stream: Box<dyn Stream>,
-    /// Longest wait for the client to close. Unset until the server stops: an upgraded connection reads on after
-    /// closing its sending side.
+    /// How long to wait for the client to close. Unset until the server shuts the connection down, because an
+    /// upgraded connection keeps reading after it has closed its sending side.
     limit: Arc<OnceLock<Duration>>,
     deadline: Option<Pin<Box<Sleep>>>,
 }
@@ -95,7 +96,7 @@ mod tests {
     use super::*;
     use crate::server::HTTP1_LINGER;
 
-    /// Whether the client can still write after it has seen the server's end of the stream.
+    /// Returns whether the client can still write after it has read EOF from the server.
     async fn client_can_write(limit: OnceLock<Duration>) -> bool {
         let (server, mut client) = tokio::io::duplex(16);
         let mut server = Lingering::new(Box::new(server), Arc::new(limit));

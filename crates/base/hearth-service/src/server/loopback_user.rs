@@ -1,4 +1,4 @@
-//! Whether a plain-text client on loopback is the cluster's owner or another user of the machine.
+//! Determines whether a plain-text loopback client is the cluster's owner or another user of the host.
 
 use std::fs;
 use std::io;
@@ -17,7 +17,8 @@ pub(super) async fn identify(stream: &TcpStream, data_dir: PathBuf) -> LoopbackU
         let client = stream.peer_addr()?;
         let server = stream.local_addr()?;
         let is_owner = tokio::task::spawn_blocking(move || is_owner(client, server, &data_dir)).await??;
-        // After a reset the client's port is free, and the socket that was found may be a newer connection's.
+        // Check that the connection is still open. After a reset the client's port is free again, so the
+        // socket that was found could belong to a newer connection.
         io::Result::Ok(is_owner && stream.peer_addr().is_ok())
     };
     match lookup.await {
@@ -48,7 +49,8 @@ fn is_owners_socket(socket: SocketOwner, data_dir: &Path) -> io::Result<bool> {
     Ok(!may_be_a_guests(socket)?)
 }
 
-/// In a user namespace, every user without a mapping appears as the same overflow uid.
+/// Returns whether `uid` may stand for an unmapped user. In a user namespace, all users without a mapping
+/// appear as the same overflow uid.
 fn is_unmapped(uid: u32) -> io::Result<bool> {
     if fs::read_to_string("/proc/sys/kernel/overflowuid").map_or(Ok(65_534), |text| text.trim().parse())
         != Ok(uid)
@@ -59,9 +61,11 @@ fn is_unmapped(uid: u32) -> io::Result<bool> {
     Ok(!map.split_ascii_whitespace().eq(["0", "0", "4294967295"]))
 }
 
-/// QEMU opens the connections of a guest on an unrestricted user-mode network, loopback included, and it runs as the owner.
-/// While there is such a QEMU, a socket counts as the owner's only if another process is seen to hold it. Looking for it
-/// among QEMU's descriptors would miss one that QEMU has just closed.
+/// Returns whether `socket` may have been opened on behalf of a guest.
+///
+/// On an unrestricted user-mode network, QEMU opens the guest's connections, including those to loopback, and
+/// QEMU runs as the owner. While such a QEMU exists, a socket counts as the owner's only if another process
+/// is found to hold it. Searching QEMU's descriptors instead would miss a socket that QEMU has just closed.
 fn may_be_a_guests(socket: SocketOwner) -> io::Result<bool> {
     let mut processes = Vec::new();
     for entry in fs::read_dir("/proc")? {
@@ -77,10 +81,11 @@ fn may_be_a_guests(socket: SocketOwner) -> io::Result<bool> {
     let (relays, others): (Vec<_>, Vec<_>) = processes
         .iter()
         .partition(|process| relays_for_a_guest(process, socket.uid));
-    // The newest first: the client has usually just started.
+    // Search the newest processes first, because the client has usually just started.
     Ok(!relays.is_empty() && !others.iter().rev().any(|process| holds(process, socket)))
 }
 
+/// Returns whether `process` is a live QEMU of user `uid` that may open connections for its guest.
 fn relays_for_a_guest(process: &Path, uid: u32) -> bool {
     let read = |file: &str| fs::read(process.join(file)).unwrap_or_default();
     if !read("comm").starts_with(b"qemu") {
@@ -97,7 +102,8 @@ fn relays_for_a_guest(process: &Path, uid: u32) -> bool {
         return false;
     }
     let arguments = read("cmdline");
-    // A process that is exiting loses its arguments before its sockets.
+    // An exiting process loses its command line before it closes its sockets, so an empty one counts as a
+    // relay.
     arguments.is_empty()
         || String::from_utf8_lossy(&arguments)
             .split('\0')
@@ -131,7 +137,8 @@ mod tests {
     fn a_connection_from_a_qemu_with_an_open_user_network_is_not_the_owners() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
-        // A character device's connection is a socket of QEMU like a guest's, and needs no guest.
+        // A socket character device makes QEMU open a connection just as a guest would, without running a
+        // guest.
         let qemu = Command::new("qemu-system-x86_64")
             .args(["-M", "none", "-nodefaults", "-display", "none"])
             .args(["-netdev", "user,id=net0,restrict=off", "-chardev"])

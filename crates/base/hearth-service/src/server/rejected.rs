@@ -5,14 +5,14 @@ use std::io;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// At most this many lines are logged per [`WINDOW`]: a misconfigured client retries without end.
+/// Maximum number of lines logged per [`WINDOW`], because a misconfigured client retries forever.
 const MAX_LINES: u32 = 20;
 const WINDOW: Duration = Duration::from_secs(10);
 
-/// The start of the current window, and the rejections in it.
+/// The start of the current window and the number of rejections in it.
 static RECENT: Mutex<Option<(Instant, u32)>> = Mutex::new(None);
 
-/// Logs a rejected connection.
+/// Logs a rejected connection, subject to the rate limit.
 pub fn log_rejected(remote: &dyn Display, reason: &dyn Display) {
     let mut recent = RECENT.lock().unwrap_or_else(PoisonError::into_inner);
     let (start, count) = recent.get_or_insert_with(|| (Instant::now(), 0));

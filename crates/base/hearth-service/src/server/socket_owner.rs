@@ -1,7 +1,7 @@
-//! Which user holds the client's end of a TCP connection within this machine.
+//! Finds the user who owns the client end of a local TCP connection.
 //!
-//! TCP has no `SO_PEERCRED`, but the kernel lists every socket with its user: through sock_diag(7), which looks up one
-//! connection, or in `/proc/net/tcp`, for kernels built without it.
+//! TCP has no `SO_PEERCRED`, but the kernel records the user of every socket. sock_diag(7) looks up a single
+//! connection, and `/proc/net/tcp` is the fallback for kernels built without it.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
@@ -13,11 +13,12 @@ use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType
 
 /// `SOCK_DIAG_BY_FAMILY` of `linux/sock_diag.h`.
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
-/// `nlmsghdr` and `inet_diag_req_v2`.
+/// The size of `nlmsghdr` plus `inet_diag_req_v2`.
 const REQUEST_BYTES: u32 = 16 + 56;
-/// Index of `lo`, in every network namespace. With it, sockets that are bound to that device are found too.
+/// The interface index of `lo` in every network namespace. Passing it makes the lookup also find sockets
+/// bound to that device.
 const LOOPBACK_INDEX: u32 = 1;
-/// ESTABLISHED, FIN_WAIT1 and FIN_WAIT2: a client that can still read a response.
+/// ESTABLISHED, FIN_WAIT1 and FIN_WAIT2: the states in which a client can still read a response.
 const CONNECTED_STATES: [u8; 3] = [1, 4, 5];
 
 /// A socket that a process holds open.
@@ -28,22 +29,27 @@ pub(super) struct SocketOwner {
 }
 
 impl SocketOwner {
-    /// A socket that its process has closed lingers without an inode, and the kernel reports uid 0 for it. A lookup that
-    /// finds no connection returns the listener on the client's port, if there is one. Neither says who the client is.
+    /// Returns `self` only if it is a connected socket that a process still holds.
+    ///
+    /// A closed socket lingers without an inode, and the kernel reports uid 0 for it. A lookup that finds no
+    /// connection returns the listener on the client's port, if there is one. Neither identifies the client.
     fn if_connected(self, state: u8) -> Option<Self> {
         (self.inode != 0 && CONNECTED_STATES.contains(&state)).then_some(self)
     }
 }
 
-/// The owner of the socket that is connected from `client` to `server`; `None` when no process holds one.
+/// Returns the owner of the socket that is connected from `client` to `server`, or `None` if no process holds
+/// one.
 pub(super) fn find(client: SocketAddr, server: SocketAddr) -> io::Result<Option<SocketOwner>> {
     let client = canonical(client);
     let server = canonical(server);
-    // A kernel without TCP's part of sock_diag gives the same error as for a socket that is gone.
+    // Fall back on any error: a kernel without TCP support in sock_diag returns the same error as for a
+    // socket that no longer exists.
     from_sock_diag(client, server).or_else(|_| from_proc(client, server))
 }
 
-/// An IPv4-mapped address as IPv4, and without the scope and flow label that the kernel's tables do not have.
+/// Converts an IPv4-mapped address to IPv4, and drops the scope and flow label, which the kernel's tables do
+/// not have.
 fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
@@ -73,7 +79,8 @@ fn from_sock_diag(client: SocketAddr, server: SocketAddr) -> io::Result<Option<S
     Ok(owner.if_connected(message[1]))
 }
 
-/// A request for exactly one socket. An IPv4 lookup also finds IPv6 sockets that are connected to a mapped address.
+/// Builds a sock_diag request for exactly one socket. An IPv4 lookup also finds IPv6 sockets that are
+/// connected to a mapped address.
 fn request(client: SocketAddr, server: SocketAddr) -> Vec<u8> {
     let family = if client.is_ipv4() {
         libc::AF_INET
@@ -133,7 +140,8 @@ fn owner_in_line(line: &str, client: SocketAddr, server: SocketAddr) -> Option<S
     owner.if_connected(u8::from_str_radix(state, 16).ok()?)
 }
 
-/// `0100007F:094B`: the address as 32-bit words in the machine's byte order, and the port.
+/// Parses an address such as `0100007F:094B`: the IP address as 32-bit words in native byte order, then the
+/// port.
 fn parse_address(text: &str) -> Option<SocketAddr> {
     let (words, port) = text.split_once(':')?;
     let mut octets = Vec::new();
@@ -160,7 +168,7 @@ mod tests {
 
     use super::*;
 
-    /// Asserts what the lookup and each of its two sources say about the client of `accepted`.
+    /// Asserts that `find` and both of its sources report `expected` as the client of `accepted`.
     fn check(accepted: &TcpStream, expected: Option<SocketOwner>) {
         let client = accepted.peer_addr().unwrap();
         let server = accepted.local_addr().unwrap();

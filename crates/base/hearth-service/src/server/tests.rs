@@ -1,4 +1,5 @@
-//! The inline driver and the direct path, seen from a plain HTTP/2 client.
+//! Tests of inline and direct dispatch through a plain HTTP/2 client, and of certificate expiry on an open
+//! connection.
 
 mod plain_text;
 
@@ -9,7 +10,7 @@ use super::*;
 
 const DIRECT: &str = "/test.Echo/Direct";
 
-/// Answers with `direct:` and the message, and leaves `decline` to the router.
+/// Responds with `direct:` followed by the message. The message `decline` is passed on to the router.
 struct Echo;
 
 impl UnaryService for Echo {
@@ -47,7 +48,7 @@ async fn connect(tasks: &Tasks) -> h2::client::SendRequest<Bytes> {
     let listener = listener.with_dispatch(Dispatch::Direct(Arc::new(Echo)));
     let serving = serve(listener, router, options, tasks.clone());
     tasks.spawn("server", Kind::Background, async { Ok(serving.await?) });
-    // Windows larger than the socket's buffers, so that the server's writes block.
+    // Use flow-control windows larger than the socket's buffers, so that the server's writes block.
     let mut builder = h2::client::Builder::new();
     builder
         .initial_window_size(1 << 30)

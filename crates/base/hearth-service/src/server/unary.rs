@@ -1,7 +1,8 @@
-//! A direct path for a server's most frequent unary gRPC methods, around the router, its layers and tonic's buffers.
+//! A fast path for a server's most frequent unary gRPC methods that bypasses the router, its layers and
+//! tonic's buffers.
 //!
-//! It takes only the ordinary case: one uncompressed message in one piece. Everything else goes to the router, which must
-//! serve the same methods and so remains the one place that reports malformed calls.
+//! It handles only the common case: one uncompressed message in one frame. Everything else goes to the
+//! router, which must serve the same methods and so remains the only place that reports malformed calls.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -20,18 +21,20 @@ use tonic::Status;
 
 use super::{REQUEST_ID, next_id, unknown_path};
 
-/// Bytes before each gRPC message: the compression flag and the length.
+/// The size of the prefix of each gRPC message: the compression flag and the length.
 pub const MESSAGE_PREFIX: usize = 5;
 
 /// The result of a direct call.
 pub type UnaryFuture = BoxFuture<'static, Result<UnaryReply, Status>>;
 
-/// Methods that are called directly. Calls have no [`super::RequestId`] and no tracing span.
+/// gRPC methods that are called without the router. Such calls have no [`super::RequestId`] and no tracing
+/// span.
 pub trait UnaryService: Send + Sync + 'static {
-    /// Whether calls to this path are offered to [`Self::call`].
+    /// Returns whether calls to `path` should be offered to [`Self::call`].
     fn serves(&self, path: &str) -> bool;
 
-    /// Starts a call, or leaves it to the router. `origin` identifies the client, as a routed request's extensions do.
+    /// Starts a call, or returns `None` to pass it to the router. `origin` identifies the client, like the
+    /// extensions of a routed request.
     fn call(&self, request: &mut Parts, origin: &Extensions, message: Bytes) -> Option<UnaryFuture>;
 }
 
@@ -40,10 +43,8 @@ pub trait UnaryService: Send + Sync + 'static {
 pub struct UnaryReply(Bytes);
 
 impl UnaryReply {
-    /// A message of `length` bytes, which `encode` appends.
-    ///
-    /// # Errors
-    /// When gRPC cannot carry that many.
+    /// Builds a reply of `length` bytes, which `encode` must append to the buffer. Fails if `length` exceeds
+    /// gRPC's limit of 4 GiB.
     pub fn new(length: usize, encode: impl FnOnce(&mut Vec<u8>)) -> Result<Self, Status> {
         let too_large = |_| Status::resource_exhausted(format!("a response of {length} bytes exceeds 4 GiB"));
         let prefix = u32::try_from(length).map_err(too_large)?;
@@ -54,14 +55,14 @@ impl UnaryReply {
         Ok(Self(bytes.into()))
     }
 
-    /// Bytes that are sent, with the prefix.
+    /// Returns the size on the wire, including the prefix.
     #[must_use]
     pub const fn wire_len(&self) -> usize {
         self.0.len()
     }
 }
 
-/// One connection's way to a [`UnaryService`].
+/// Dispatches one connection's calls to a [`UnaryService`].
 pub(super) struct Direct {
     pub(super) service: Arc<dyn UnaryService>,
     pub(super) origin: Extensions,
@@ -77,13 +78,13 @@ impl Direct {
             && !headers.contains_key("grpc-encoding")
     }
 
-    /// The response, or the request as it came if it is for the router.
+    /// Handles the call directly, or returns the request intact as the error if the router must handle it.
     pub(super) async fn answer(&self, request: Request<Incoming>) -> Result<Response, Box<Request<Body>>> {
         let (mut parts, mut body) = request.into_parts();
         let first = body.frame().await;
         let data = first.as_ref().and_then(|frame| frame.as_ref().ok()?.data_ref());
         let message = data.and_then(whole_message);
-        // Some clients end the stream with a frame of its own.
+        // Some clients end the stream with a separate empty DATA frame.
         let mut next = None;
         while message.is_some() && !body.is_end_stream() {
             next = body.frame().await;
@@ -106,6 +107,7 @@ impl Direct {
     }
 }
 
+/// Returns the message in `data` if `data` is exactly one complete, uncompressed gRPC message.
 fn whole_message(data: &Bytes) -> Option<Bytes> {
     let ([compressed, length @ ..], message) = data.split_first_chunk::<MESSAGE_PREFIX>()?;
     let is_whole = *compressed == 0 && u32::from_be_bytes(*length) as usize == message.len();
@@ -132,7 +134,7 @@ fn failure(path: &str, status: Status) -> Response {
     response
 }
 
-/// One message, then the trailers of a successful call.
+/// A response body that yields one message, then the trailers of a successful call.
 struct ReplyBody {
     message: Option<Bytes>,
     ended: bool,

@@ -1,6 +1,8 @@
-//! One port serves HTTP and gRPC, but a router has one fallback. tonic's answers every unknown path with 200 and a
-//! `grpc-status` header, which an HTTP client takes for success; a REST fallback sends JSON to gRPC clients. Here each
-//! client gets the error in its own protocol, whichever fallback the router has.
+//! Reports an unknown path in the client's own protocol.
+//!
+//! One port serves both HTTP and gRPC, but a router has only one fallback. tonic's fallback responds with 200
+//! and a `grpc-status` header, which an HTTP client mistakes for success, and a REST fallback sends JSON to
+//! gRPC clients. This module converts the response, whichever fallback the router has.
 
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
@@ -14,7 +16,7 @@ pub(super) fn is_grpc(headers: &HeaderMap) -> bool {
     content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"))
 }
 
-/// Whether the path has the form `/package.Service/Method`.
+/// Returns whether the path has the form `/package.Service/Method`.
 ///
 /// Plain HTTP must not reach such a route: tonic does not check the content type, so a web page could make the browser of
 /// the cluster's owner post a call to a loopback port as `text/plain`.
@@ -42,7 +44,7 @@ pub(super) fn not_found(method: &Method, uri: &Uri) -> Response {
         .into_response()
 }
 
-/// The response for a plain HTTP client: a 404 with a body in place of a gRPC status or of an empty 404.
+/// Adapts a response for a plain HTTP client: a gRPC status or an empty 404 becomes a 404 with an error body.
 pub(super) fn for_http(method: &Method, uri: &Uri, response: Response) -> Response {
     let headers = response.headers();
     let is_empty_404 =
@@ -54,7 +56,7 @@ pub(super) fn for_http(method: &Method, uri: &Uri, response: Response) -> Respon
     }
 }
 
-/// The response for a gRPC client: UNIMPLEMENTED in place of a 404.
+/// Adapts a response for a gRPC client: a 404 becomes UNIMPLEMENTED.
 pub(super) fn for_grpc(response: Response) -> Response {
     if response.status() == StatusCode::NOT_FOUND {
         tonic::Status::unimplemented("this port does not serve that gRPC method").into_http::<Body>()

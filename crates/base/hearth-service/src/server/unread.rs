@@ -1,4 +1,4 @@
-//! Request bodies that a handler leaves unread.
+//! Drains request bodies that a handler leaves unread.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -9,12 +9,13 @@ use axum::body::Body;
 use http_body_util::BodyExt;
 use hyper::body::{Body as _, Frame};
 
-/// Most bytes of an unread request body that are taken before the answer.
+/// Maximum number of bytes of an unread request body that are drained before the response is sent.
 const MAX_DRAINED: usize = 64 * 1024;
-/// Longest wait for them.
+/// Time limit for draining an unread body.
 const DRAIN_BODY: Duration = Duration::from_millis(500);
 
-/// A request's body that stays with the connection until somebody reads it.
+/// A request body that stays in a shared slot until it is first polled, so that the server can still drain it
+/// if the handler never reads it.
 #[derive(Debug)]
 pub(super) struct ReadOnDemand {
     unread: Arc<Mutex<Option<Body>>>,
@@ -22,7 +23,7 @@ pub(super) struct ReadOnDemand {
 }
 
 impl ReadOnDemand {
-    /// The handler's body, and what [`drain`] needs.
+    /// Returns the body to give to the handler and the slot to pass to [`drain`].
     pub(super) fn wrap(body: Body) -> (Body, Arc<Mutex<Option<Body>>>) {
         let unread = Arc::new(Mutex::new(Some(body)));
         let body = Self {
@@ -73,11 +74,12 @@ fn with<T>(slot: &Mutex<Option<Body>>, look: impl FnOnce(&Body) -> T) -> Option<
         .map(look)
 }
 
-/// Reads a small body that the handler has dropped unread, a 401 for example. Without this the stream is reset while
-/// the body still arrives, and curl 7.88 then loses the answer (RFC 9113 section 8.1 lets the server reset, and tells
-/// the client to keep the answer).
+/// Drains a small body that the handler dropped without reading, for example when it responded with 401.
+///
+/// Otherwise the stream is reset while the body is still arriving, and curl 7.88 then loses the response,
+/// although RFC 9113 section 8.1 allows the reset and requires the client to keep the response.
 pub(super) async fn drain(unread: Arc<Mutex<Option<Body>>>) {
-    // A handler that still holds the body may read it later: streams do.
+    // A streaming handler may still hold the body and read it later.
     let Some(mut body) =
         Arc::into_inner(unread).and_then(|slot| slot.into_inner().unwrap_or_else(PoisonError::into_inner))
     else {
@@ -96,6 +98,6 @@ pub(super) async fn drain(unread: Arc<Mutex<Option<Body>>>) {
             left = rest;
         }
     };
-    // Whoever sends no end of a body in time gets the answer all the same.
+    // The response is sent even if the client does not finish its body in time.
     let _ = tokio::time::timeout(DRAIN_BODY, read).await;
 }

@@ -1,4 +1,5 @@
-//! Client certificates that a server refuses for exactly one reason. Each client trusts the server.
+//! Tests of client certificate checks. Each rejected certificate has exactly one defect, and every client
+//! trusts the server.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -61,7 +62,7 @@ impl Server {
 
     async fn handles_request_on(&self, mut stream: impl AsyncRead + AsyncWrite + Unpin) -> bool {
         let before = self.handled.load(Ordering::SeqCst);
-        // A refused client may notice at either step.
+        // A rejected client may see the error in either the write or the read.
         let _ = stream
             .write_all(b"GET / HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n")
             .await;
@@ -73,7 +74,7 @@ impl Server {
         self.handles_request_on(self.connect(client).await).await
     }
 
-    /// A connection that has had one request served, and stays open.
+    /// Opens a connection, completes one request on it and leaves it open.
     async fn kept_alive(&self, client: &Issued) -> TlsStream<TcpStream> {
         let mut stream = self.connect(Some(client)).await;
         stream
@@ -144,14 +145,15 @@ async fn a_revoked_grant_and_a_removed_machine_get_no_request_through() {
 
     assert!(server.serves(Some(&of_machine("member"))).await);
     assert!(server.serves(Some(&of_grant("held"))).await);
-    // The request arrives with the end of the handshake, and must not win a race against the refusal.
+    // The request arrives together with the end of the handshake. Repeat to check that it never wins a race
+    // against the rejection.
     for (what, client) in [("machine", of_machine("removed")), ("grant", of_grant("revoked"))] {
         for _ in 0..30 {
             assert!(!server.serves(Some(&client)).await, "{what}");
         }
     }
 
-    // A list that cannot be read may name any grant.
+    // If the revocation list is unreadable, every grant must be treated as revoked.
     std::fs::write(grants::revoked_file(&ca), [0xff]).unwrap();
     assert!(!server.serves(Some(&of_grant("held"))).await);
     tasks.stop("test over");
@@ -184,7 +186,7 @@ async fn an_open_connection_ends_with_its_machine_its_grant_and_its_ca() {
             .is_ok();
         assert!(ended, "{what}");
     }
-    // The others did not end for being idle.
+    // This connection was idle just as long, which shows that the others were not closed by an idle timeout.
     assert!(server.handles_request_on(member).await);
     tasks.stop("test over");
 }

@@ -1,4 +1,4 @@
-//! Checks that code survives a power cut, from the system calls that it really makes.
+//! Checks that code survives a power cut, based on the system calls that it actually makes.
 //!
 //! [`begin`] runs the calling test again under `strace`, with its threads and child processes. It replays the calls on a model
 //! in which a file's contents are durable only after a sync of the file, and a name only after a sync of its directory. The
@@ -9,7 +9,7 @@
 //! 3. something is renamed into place, or a durable name is removed, while an earlier write or new name is not durable;
 //! 4. a step replaces a file by removing or truncating it first;
 //! 5. no [protected](Scenario::protect) file would survive at some moment;
-//! 6. an acknowledged step has changed nothing, so that it proves nothing.
+//! 6. an acknowledged step has changed nothing, and therefore proves nothing.
 //!
 //! ```no_run
 //! # fn save(_: &std::path::Path) {}
@@ -20,7 +20,8 @@
 //!
 //! The model does not see permissions, times, or writes through `mmap` or `io_uring`. Paths must be absolute.
 //!
-//! A pattern is matched against a path relative to the directory, and against each of its tails. `*` matches any text.
+//! A pattern is matched against a path relative to the directory, and against each suffix of it that starts
+//! after a `/`. `*` matches any text.
 
 mod model;
 mod replay;
@@ -35,14 +36,16 @@ use std::process::Command;
 
 use replay::Mark;
 
-/// Tells the traced process the directory that holds [`DATA`], [`MARKS`] and [`TRACE`].
+/// Environment variable that passes the traced process the directory holding [`DATA`], [`MARKS`] and
+/// [`TRACE`].
 const WORK_DIR_VARIABLE: &str = "HEARTH_TEST_POWER_CUT";
 const DATA: &str = "data";
-/// One line for each mark. The trace shows when each line was written.
+/// A file with one line per [`Mark`]. The trace shows when each line was written, which orders the marks
+/// among the system calls.
 const MARKS: &str = "marks";
 const TRACE: &str = "trace";
 
-/// The traced side of a test.
+/// The handle through which a test, running under `strace`, declares its steps and exemptions.
 #[derive(Debug)]
 pub struct Scenario {
     dir: PathBuf,
@@ -50,23 +53,24 @@ pub struct Scenario {
 }
 
 impl Scenario {
-    /// An empty directory. Only what is below it is checked.
+    /// Returns the scenario's directory, which starts empty. Only paths below it are checked.
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// Ends a set-up: everything counts as durable, and the calls since the last acknowledgement are not checked.
+    /// Ends a setup phase: everything counts as durable, and the calls since the last acknowledgement are not
+    /// checked.
     pub fn assume_durable(&self) {
         self.mark(Mark::AssumeDurable, "");
     }
 
-    /// States that the product has just reported `step` as done.
+    /// Declares that the code under test has just reported `step` as complete.
     pub fn acknowledge(&self, step: &str) {
         self.mark(Mark::Acknowledge, step);
     }
 
-    /// Exempts what a power cut may lose or bring back, such as a lock file or a cache.
+    /// Exempts paths that a power cut may safely lose or restore, such as a lock file or a cache.
     pub fn ignore(&self, pattern: &str) {
         self.mark(Mark::Ignore, pattern);
     }
@@ -81,7 +85,7 @@ impl Scenario {
         self.mark(Mark::Protect, pattern);
     }
 
-    /// `None` unless this is the traced process.
+    /// Returns the scenario if this is the traced process.
     fn of_traced_process() -> io::Result<Option<Self>> {
         let Some(work_dir) = std::env::var_os(WORK_DIR_VARIABLE).map(PathBuf::from) else {
             return Ok(None);
@@ -98,11 +102,12 @@ impl Scenario {
     }
 }
 
-/// Call this first in a test. It returns the scenario in the traced process, and `None` in the original one once the trace has
-/// passed. What follows the last acknowledgement is not checked.
+/// Starts a power-cut test, and must be the test's first call. Returns the scenario in the traced process,
+/// and `None` in the original process once the trace has passed all checks. Calls after the last
+/// acknowledgement are not checked.
 ///
 /// # Panics
-/// When a rule is broken, the traced test fails, or `strace` cannot run.
+/// Panics if a rule is violated, the traced test fails, or `strace` cannot run.
 #[must_use]
 #[expect(clippy::panic, reason = "only tests call it")]
 pub fn begin() -> Option<Scenario> {
@@ -118,7 +123,7 @@ pub fn begin() -> Option<Scenario> {
     scenario
 }
 
-/// Returns the broken rules.
+/// Reruns the current test under `strace` and returns the rule violations.
 fn trace_this_test() -> io::Result<Vec<String>> {
     let temporary = tempfile::tempdir()?;
     let work_dir = temporary.path().canonicalize()?;

@@ -1,4 +1,5 @@
-//! A file system that knows which of its changes a power cut could undo. It promises only what POSIX does.
+//! A file system model that tracks which changes a power cut could undo. It assumes only the guarantees of
+//! POSIX.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
@@ -10,7 +11,7 @@ pub(super) type InodeId = usize;
 
 const ROOT: InodeId = 0;
 
-/// A file has no entries, and a directory no data.
+/// A file or directory. A file has no entries, and a directory has no data.
 #[derive(Default)]
 struct Inode {
     has_data: bool,
@@ -59,14 +60,14 @@ impl FileSystem {
             .try_fold(ROOT, |dir, name| self.inodes[dir].entries.get(name).copied())
     }
 
-    /// What `path` names if a power cut undoes every unsynced change.
+    /// Resolves `path` as it would be if a power cut undid every unsynced change.
     pub(super) fn find_synced(&self, path: &Path) -> Option<InodeId> {
         path.iter().try_fold(ROOT, |dir, name| {
             self.inodes[dir].synced_entries.get(name).copied()
         })
     }
 
-    /// Whether `path` names a whole file, whichever changes a power cut undoes.
+    /// Returns whether `path` names a complete file, whichever changes a power cut undoes.
     pub(super) fn survives(&self, path: &Path) -> bool {
         let is_whole = |inode: InodeId| self.inodes[inode].has_data && !self.inodes[inode].has_unsynced_data;
         self.find(path).is_some_and(is_whole) && self.find_synced(path).is_some_and(is_whole)
@@ -112,7 +113,8 @@ impl FileSystem {
         self.inodes.iter_mut().for_each(Inode::sync);
     }
 
-    /// The unsynced changes to the file `path`, or below the directory `path`. Its own name does not count.
+    /// Returns the unsynced changes to the file `path`, or below the directory `path`. The directory entry of
+    /// `path` itself is not included.
     pub(super) fn unsynced(&self, path: &Path) -> Vec<Change> {
         let mut changes = Vec::new();
         for path in self.tree(path) {
@@ -137,7 +139,7 @@ impl FileSystem {
         changes
     }
 
-    /// `path` and everything below it.
+    /// Returns `path` and every path below it.
     pub(super) fn tree(&self, path: &Path) -> Vec<PathBuf> {
         let mut paths = vec![path.to_owned()];
         if let Some(inode) = self.find(path) {

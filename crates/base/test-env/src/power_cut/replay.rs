@@ -6,10 +6,11 @@ use std::path::{Path, PathBuf};
 use super::model::{Change, ChangeKind, FileSystem};
 use super::trace::Call;
 
-/// Nothing refers to a file with such a name yet, so it may be renamed to or removed in any order.
+/// Patterns of temporary files. Nothing refers to such a file yet, so it may be renamed into place or removed
+/// in any order.
 const TEMPORARY: [&str; 3] = ["*.new", "*.part", "*.tmp"];
 
-/// What a scenario states between system calls.
+/// An annotation that a scenario records between system calls.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Mark {
     AssumeDurable,
@@ -39,7 +40,7 @@ impl Mark {
     }
 }
 
-/// What has happened since the last acknowledgement.
+/// The state accumulated since the last acknowledgement.
 #[derive(Default)]
 struct Step<'a> {
     has_changes: bool,
@@ -58,7 +59,7 @@ struct Replay<'a> {
     violations: Vec<String>,
 }
 
-/// Returns the broken rules, each with the name of its step.
+/// Replays `calls` and returns the rule violations, each prefixed with the name of its step.
 pub(super) fn replay(calls: &[Call], marks: &str) -> Result<Vec<String>, String> {
     let mut replay = Replay {
         files: FileSystem::new(),
@@ -129,7 +130,7 @@ impl<'a> Replay<'a> {
                 files.link(files.find(second)?, first)?;
                 files.link(first_inode, second)
             }
-            // The trace does not show the creation of a socket.
+            // The path may be unknown, because the trace does not show the creation of sockets.
             Call::Remove(path) => {
                 files.unlink(path);
                 Some(())
@@ -172,7 +173,7 @@ impl<'a> Replay<'a> {
         self.step.has_changes |= !self.is_ignored(changed);
     }
 
-    /// Rule 2.
+    /// Checks rule 2: the contents of `from` must be durable before it is renamed or linked.
     fn check_source(&mut self, from: &Path, to: &Path) {
         if self.is_ignored(to) {
             return;
@@ -182,7 +183,8 @@ impl<'a> Replay<'a> {
         }
     }
 
-    /// Rule 3. `source` is the name that disappears.
+    /// Checks rule 3: earlier writes and new names must be durable before `target` is replaced or removed.
+    /// `source` is the name that disappears.
     fn check_order(&mut self, source: &Path, target: &Path, action: &str) {
         if !self.is_ordered(target) {
             return;
@@ -201,7 +203,7 @@ impl<'a> Replay<'a> {
         }
     }
 
-    /// Rule 5.
+    /// Checks rule 5: for each protected pattern, a matching file must survive a power cut.
     fn check_protected(&mut self) {
         for pattern in self.step.protected.clone() {
             let paths = self.files.tree(Path::new(""));
@@ -212,7 +214,8 @@ impl<'a> Replay<'a> {
         }
     }
 
-    /// Rules 1, 4 and 6.
+    /// Ends a step and checks rules 1, 4 and 6: everything is durable, no file was destroyed and then
+    /// recreated, and something changed.
     fn acknowledge(&mut self, name: &str) {
         for change in self.unsynced(Path::new("")) {
             self.report(format!("acknowledged while {change}"));

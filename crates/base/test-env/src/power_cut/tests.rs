@@ -1,4 +1,4 @@
-//! Each rule is broken on purpose, with real system calls.
+//! Tests that violate each rule on purpose, using real system calls.
 
 use std::fs::{self, File};
 use std::path::Path;

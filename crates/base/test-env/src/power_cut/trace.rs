@@ -4,7 +4,7 @@ use std::path::{Component, Path, PathBuf};
 
 use super::{DATA, MARKS};
 
-/// A name with `?` does not exist on every architecture.
+/// The system calls to trace. A `?` prefix marks a call that does not exist on every architecture.
 const TRACED_CALLS: &str = "trace=?open,openat,?creat,write,writev,pwrite64,pwritev,pwritev2,ftruncate,truncate,fallocate,\
     sendfile,copy_file_range,splice,fsync,fdatasync,?mkdir,mkdirat,?rename,?renameat,renameat2,?link,linkat,?symlink,\
     symlinkat,?unlink,unlinkat,?rmdir";
@@ -35,7 +35,8 @@ pub(super) enum Call {
     Remove(PathBuf),
 }
 
-/// Follows children, prints the paths of descriptors but no data, and prints only successful calls, each on one line.
+/// Returns the `strace` arguments that follow child processes, print the paths of descriptors but no data,
+/// and print only successful calls, each on one line.
 pub(super) fn arguments() -> [&'static str; 10] {
     [
         "-f",
@@ -51,7 +52,8 @@ pub(super) fn arguments() -> [&'static str; 10] {
     ]
 }
 
-/// Fails on a line that names the scenario's directory and is not understood, so that no call is missed silently.
+/// Parses a trace. Fails on any line that mentions the scenario's directory but is not understood, so that no
+/// call is silently missed.
 pub(super) fn parse(trace: &str, work_dir: &Path) -> Result<Vec<Call>, String> {
     let prefix = work_dir.to_string_lossy();
     let mut calls = Vec::new();
@@ -62,7 +64,7 @@ pub(super) fn parse(trace: &str, work_dir: &Path) -> Result<Vec<Call>, String> {
     Ok(calls)
 }
 
-/// `PID NAME(ARGUMENT, ...) = RESULT`.
+/// One line of the trace: `PID NAME(ARGUMENT, ...) = RESULT`.
 struct Line<'a> {
     name: &'a str,
     arguments: Vec<&'a str>,
@@ -89,7 +91,7 @@ impl<'a> Line<'a> {
             "write" if descriptor_path(self.arguments.first()?) == Some(self.work_dir.join(MARKS)) => {
                 Some(Call::Mark)
             }
-            // It only reserves space.
+            // With this flag, `fallocate` only reserves space and does not change the contents.
             "fallocate" if self.arguments.get(1) == Some(&"FALLOC_FL_KEEP_SIZE") => None,
             "write" | "writev" | "pwrite64" | "pwritev" | "pwritev2" | "ftruncate" | "fallocate"
             | "sendfile" => self.descriptor(0).map(Call::Write),
@@ -150,13 +152,13 @@ impl<'a> Line<'a> {
         self.relative(Path::new(self.arguments.get(index)?.trim_matches('"')))
     }
 
-    /// A directory's descriptor, followed by a path that may be relative to it.
+    /// Resolves the two arguments at `index`: a directory descriptor, and a path that may be relative to it.
     fn path_at(&self, index: usize) -> Option<PathBuf> {
         let dir = descriptor_path(self.arguments.get(index)?).unwrap_or_default();
         self.relative(&dir.join(self.arguments.get(index + 1)?.trim_matches('"')))
     }
 
-    /// `None` outside the scenario's directory.
+    /// Makes `path` relative to the scenario's directory, or returns `None` if it is outside.
     fn relative(&self, path: &Path) -> Option<PathBuf> {
         let mut normal = PathBuf::new();
         for component in path.components() {
@@ -170,7 +172,7 @@ impl<'a> Line<'a> {
     }
 }
 
-/// The path in `3</path>`. `None` if the file has been deleted.
+/// Extracts the path from a descriptor such as `3</path>`. Returns `None` if the file has been deleted.
 fn descriptor_path(text: &str) -> Option<PathBuf> {
     let path = text.split_once('<')?.1.strip_suffix('>')?;
     (!path.ends_with(" (deleted)")).then(|| path.into())

@@ -1,13 +1,17 @@
-//! raft-engine keeps the last block it read in a thread-local cache whose key is file number, offset and length, but
-//! not the engine. With one engine a thread that is right; here all members share one thread, and one would be
-//! handed another's entries. So before a member runs, the cache is filled with a block that nobody else can have.
+//! Evicts raft-engine's block cache between simulated members.
+//!
+//! raft-engine keeps the last block that it read in a thread-local cache, keyed by file number, offset and
+//! length but not by engine. That is correct with one engine per thread. Here all members share one thread,
+//! so a member could be served another member's entries. Before a member runs, the cache is therefore
+//! overwritten with a block that matches no member's.
 
 use std::cell::RefCell;
 
 use raft::eraftpb::Entry;
 use raft_engine::{Config, Engine, LogBatch, MessageExt};
 
-/// Size of the block's one entry: larger than any block that a simulated member writes.
+/// Size of the evicting block's only entry. It is larger than any block that a simulated member writes, so
+/// the cache key cannot collide.
 const ODD_BYTES: usize = 20_011;
 
 struct EntryExt;
@@ -22,7 +26,7 @@ impl MessageExt for EntryExt {
 
 struct Evictor {
     engine: Engine,
-    // Dropped after the engine.
+    // Declared last, so that it is dropped after the engine.
     _dir: tempfile::TempDir,
 }
 
@@ -55,7 +59,7 @@ fn open() -> Result<Evictor, String> {
     Ok(Evictor { engine, _dir: dir })
 }
 
-/// Empties this thread's block cache of everything that members have read.
+/// Evicts whatever a member has read from this thread's block cache.
 pub(crate) fn evict() -> Result<(), String> {
     EVICTOR.with_borrow_mut(|slot| {
         let evictor = match slot {

@@ -1,9 +1,11 @@
-//! A disk that fails: raft-engine's file system in memory.
+//! An in-memory file system for raft-engine, with fault injection.
 //!
-//! Contents live here; the real folder only holds empty files of the same names, because raft-engine lists and
-//! locks its folder directly. Names (create, rename, delete) are durable at once; contents are durable when synced.
-//! A power cut keeps, of every file's unsynced writes, a prefix whose last write may be torn. A killed process keeps
-//! all of them, as the page cache would.
+//! File contents are stored in memory. The real directory holds only empty files with the same names, because
+//! raft-engine lists and locks its directory directly. Name changes (create, rename, delete) are durable
+//! immediately; contents are durable once synced.
+//!
+//! A power cut preserves a prefix of each file's unsynced writes, and may tear the last one. Killing the
+//! process preserves all of them, as the page cache would.
 
 use std::collections::BTreeMap;
 use std::io::{self, Error, ErrorKind, Read, Seek, SeekFrom, Write};
@@ -15,7 +17,7 @@ use raft_engine::env::{FileSystem, Handle, Permission, WriteExt};
 
 use super::rng::SimRng;
 
-/// What a power cut did to one disk.
+/// The data that one disk lost in a power cut.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Damage {
     pub(crate) lost_writes: u64,
@@ -30,9 +32,9 @@ enum Pending {
 
 #[derive(Debug, Default)]
 struct File {
-    /// What reads see.
+    /// The contents that reads return.
     current: Vec<u8>,
-    /// What a power cut leaves, before the pending writes.
+    /// The synced contents, without the pending changes.
     durable: Vec<u8>,
     pending: Vec<Pending>,
 }
@@ -40,19 +42,20 @@ struct File {
 #[derive(Debug, Default)]
 struct State {
     files: BTreeMap<PathBuf, Arc<Mutex<File>>>,
-    /// Counts restarts; handles of an earlier count do nothing, and say that all is well: they are the last words
-    /// of a process that is being killed.
+    /// Incremented whenever the process stops. Writes and syncs through handles from an earlier generation
+    /// report success but do nothing, because they come from a process that has been killed.
     generation: u64,
     full: bool,
     sync_fails: bool,
     sync_failed: bool,
     sync_delay: Duration,
+    /// Simulated time spent in syncs since it was last taken.
     waited: Duration,
-    /// A planted bug: syncs say that they worked and do nothing.
+    /// Planted bug: syncs report success but do nothing.
     skip_sync: bool,
 }
 
-/// One member's disk, over all its restarts.
+/// One member's disk, which persists across its restarts.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Disk {
     state: Arc<Mutex<State>>,
@@ -69,7 +72,7 @@ impl Disk {
         disk
     }
 
-    /// The file system for the process that runs now.
+    /// Returns the file system for the member's current process.
     pub(crate) fn file_system(&self) -> Arc<SimFileSystem> {
         let generation = lock(&self.state).generation;
         Arc::new(SimFileSystem {
@@ -78,7 +81,7 @@ impl Disk {
         })
     }
 
-    /// The process is gone: nothing that it still does has an effect.
+    /// Detaches the current process, so that its further operations have no effect.
     pub(crate) fn detach(&self) {
         let mut state = lock(&self.state);
         state.generation += 1;
@@ -89,12 +92,12 @@ impl Disk {
         lock(&self.state).full = full;
     }
 
-    /// The next sync fails.
+    /// Makes the next sync fail.
     pub(crate) fn fail_sync(&self) {
         lock(&self.state).sync_fails = true;
     }
 
-    /// Nothing is wrong with the disk from now on.
+    /// Clears all injected faults.
     pub(crate) fn heal(&self) {
         let mut state = lock(&self.state);
         state.full = false;
@@ -102,7 +105,7 @@ impl Disk {
         state.sync_delay = Duration::ZERO;
     }
 
-    /// Whether a sync has failed since the last question.
+    /// Returns whether a sync has failed since the last call.
     pub(crate) fn take_sync_failed(&self) -> bool {
         std::mem::take(&mut lock(&self.state).sync_failed)
     }
@@ -111,12 +114,12 @@ impl Disk {
         lock(&self.state).sync_delay = delay;
     }
 
-    /// How long syncs took since the last question.
+    /// Returns the simulated time spent in syncs since the last call.
     pub(crate) fn take_waited(&self) -> Duration {
         std::mem::take(&mut lock(&self.state).waited)
     }
 
-    /// The page cache survives: everything written is on the disk in the end.
+    /// Makes every pending write durable, as happens when the process dies but the page cache survives.
     pub(crate) fn flush_all(&self) {
         for file in lock(&self.state).files.values() {
             let mut file = lock(file);
@@ -125,7 +128,8 @@ impl Disk {
         }
     }
 
-    /// Cuts the power.
+    /// Simulates a power cut. Each file keeps a random prefix of its pending changes, and the next write may
+    /// be torn.
     pub(crate) fn power_cut(&self, rng: &mut SimRng) -> Damage {
         let mut damage = Damage::default();
         for file in lock(&self.state).files.values() {
@@ -153,7 +157,7 @@ impl Disk {
         damage
     }
 
-    /// Turns one bit of one log file round. Returns where.
+    /// Flips one random bit in one log file, and returns its location.
     pub(crate) fn flip_bit(&self, rng: &mut SimRng) -> Option<String> {
         let state = lock(&self.state);
         let files: Vec<_> = state
@@ -164,8 +168,9 @@ impl Disk {
         let (path, file) = rng.pick(&files)?;
         let mut file = lock(file);
         let offset = usize::try_from(rng.below(file.durable.len() as u64)).unwrap_or(0);
-        // raft-engine believes the alignment in a file's header: a flipped bit there ends in an allocation that aborts the
-        // process, and here all of them. A bit behind it is turned instead.
+        // raft-engine trusts the alignment field in a file's header. A flipped bit there causes an allocation
+        // that aborts the process, and with it every simulated member. Flip a bit just after the field
+        // instead.
         let offset = if ALIGNMENT.contains(&offset) {
             ALIGNMENT.end
         } else {
@@ -186,7 +191,7 @@ impl Disk {
     }
 }
 
-/// Where the alignment lies in a log file: behind magic and version.
+/// The byte range of the alignment field in a log file's header, after the magic number and version.
 const ALIGNMENT: std::ops::Range<usize> = 61..69;
 
 fn is_log(path: &Path) -> bool {
@@ -208,7 +213,7 @@ fn apply(bytes: &mut Vec<u8>, pending: &Pending) {
     }
 }
 
-/// The disk as one process sees it.
+/// The disk as seen by one generation of the member's process.
 #[derive(Debug)]
 pub(crate) struct SimFileSystem {
     disk: Disk,
@@ -216,6 +221,7 @@ pub(crate) struct SimFileSystem {
 }
 
 impl SimFileSystem {
+    /// Locks the disk's state, or returns `None` if this file system's process has been killed.
     fn alive(&self) -> Option<MutexGuard<'_, State>> {
         let state = lock(&self.disk.state);
         (state.generation == self.generation).then_some(state)
@@ -231,6 +237,7 @@ pub(crate) struct SimHandle {
 }
 
 impl SimHandle {
+    /// Locks the disk's state, or returns `None` if this handle's process has been killed.
     fn alive(&self) -> Option<MutexGuard<'_, State>> {
         let state = lock(&self.disk.state);
         (state.generation == self.generation).then_some(state)
@@ -285,7 +292,7 @@ impl Handle for SimHandle {
     }
 }
 
-/// A place in an open file.
+/// A read or write position in an open file.
 #[derive(Debug)]
 pub(crate) struct SimCursor {
     handle: Arc<SimHandle>,
@@ -336,7 +343,7 @@ impl WriteExt for SimCursor {
         self.handle.truncate(offset)
     }
 
-    /// Space is not reserved here: a full disk shows at the write.
+    /// Reserves no space, so a full disk is reported only by the write.
     fn allocate(&mut self, _offset: usize, _size: usize) -> io::Result<()> {
         Ok(())
     }

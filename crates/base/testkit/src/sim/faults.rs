@@ -1,23 +1,23 @@
-//! What goes wrong, counted by kind.
+//! The kinds of injected faults, and counters for them.
 
 use std::collections::BTreeMap;
 
-/// Every kind of fault and of administrative act that a run must contain.
+/// A kind of fault or administrative action. Each kind must occur at least once in a batch of seeds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fault {
     /// A message was lost.
     MessageLost,
-    /// A message came twice.
+    /// A message was delivered twice.
     MessageDoubled,
-    /// A message took long enough to outlive a leader.
+    /// A message was delayed long enough for the leader to change in the meantime.
     MessageLate,
-    /// A message overtook an earlier one of its link.
+    /// A message overtook an earlier one on the same link.
     MessageReordered,
-    /// One member was cut off both ways.
+    /// One member was isolated in both directions.
     PartitionIsolate,
-    /// One direction of some links was cut.
+    /// Some links were blocked in one direction.
     PartitionOneWay,
-    /// The members were cut into two parts.
+    /// The members were split into two groups.
     PartitionSplit,
     /// A process was killed; its page cache survived.
     ProcessKilled,
@@ -27,7 +27,7 @@ pub enum Fault {
     PowerCutAll,
     /// Writes that were not synced were lost.
     WritesLost,
-    /// A write was torn in two.
+    /// A write reached the disk only partly.
     WriteTorn,
     /// State machine writes that were not synced were lost.
     StateLost,
@@ -37,15 +37,15 @@ pub enum Fault {
     SyncFailed,
     /// Syncs were slow.
     SyncSlow,
-    /// A bit of a log file turned round.
+    /// A bit in a log file was flipped.
     BitFlipped,
-    /// A damaged log was refused.
+    /// A member detected that its log was corrupt.
     DamageDetected,
-    /// A member stood still for a while and then went on.
+    /// A member was paused for a while and then resumed.
     Paused,
     /// A member's clock ran faster or slower than the others'.
     ClockSkewed,
-    /// Leadership was handed over on request.
+    /// Leadership was transferred on request.
     LeaderTransferred,
     /// A learner was added.
     LearnerAdded,
@@ -53,7 +53,7 @@ pub enum Fault {
     LearnerPromoted,
     /// A member was removed.
     MemberRemoved,
-    /// A joint change of several members at once was made.
+    /// Several members were changed at once through joint consensus.
     JointChange,
     /// A snapshot from another member was installed.
     SnapshotInstalled,
@@ -99,11 +99,12 @@ impl Fault {
         Fault::OutcomeUnknown,
     ];
 
-    /// Whether it happens to a process, its disk, its clock or its messages, and not to one group of theirs.
+    /// Returns whether this fault affects a process, its disk, its clock or its messages, as opposed to one
+    /// particular Raft group.
     pub fn is_of_host(self) -> bool {
         !matches!(
             self,
-            // Bits are flipped where the group can do without the member.
+            // Bit flips depend on the group: they are injected only if it can tolerate losing the member.
             Fault::BitFlipped
                 | Fault::DamageDetected
                 | Fault::LeaderTransferred
@@ -118,7 +119,7 @@ impl Fault {
     }
 }
 
-/// Counts of faults, and of what a service wants to have happened.
+/// Counts of injected faults and of service-specific events.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Faults {
     counts: BTreeMap<Fault, u64>,
@@ -126,7 +127,7 @@ pub struct Faults {
 }
 
 impl Faults {
-    /// Counts.
+    /// Adds `count` occurrences of `fault`.
     pub fn add(&mut self, fault: Fault, count: u64) {
         if count > 0 {
             *self.counts.entry(fault).or_default() += count;
@@ -143,19 +144,19 @@ impl Faults {
         }
     }
 
-    /// Counts something of the service's own.
+    /// Adds `count` occurrences of a service-specific event.
     pub fn note(&mut self, kind: &'static str, count: u64) {
         if count > 0 {
             *self.own.entry(kind).or_default() += count;
         }
     }
 
-    /// How often something of the service's own happened.
+    /// Returns how often a service-specific event occurred.
     pub fn noted(&self, kind: &str) -> u64 {
         self.own.get(kind).copied().unwrap_or(0)
     }
 
-    /// How often `fault` happened.
+    /// Returns how often `fault` occurred.
     pub fn count(&self, fault: Fault) -> u64 {
         self.counts.get(&fault).copied().unwrap_or(0)
     }

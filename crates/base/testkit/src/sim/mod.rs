@@ -1,9 +1,12 @@
-//! The seeded simulator.
+//! A deterministic, seeded simulator for services built on `raft-host`.
 //!
-//! ```text
-//!   seed -> Options -> World: clients, administrators and the nemesis act; members run real Host rounds;
-//!   messages and disks fail -> heal -> progress? members equal? one leader a term? history linearizable?
-//! ```
+//! A seed determines the [`Options`] of a run, which has three phases:
+//!
+//! 1. Clients send requests, a simulated administrator changes the membership, and the nemesis injects
+//!    network, disk and process faults. Members run the real `Host` code, and no term may have two leaders.
+//! 2. The faults are healed, and the cluster must make progress.
+//! 3. In [`Mode::Safety`], all members must converge to the same state. In both modes, the service then
+//!    checks its clients' history, for example for linearizability.
 
 mod block_cache;
 mod disk;
@@ -31,53 +34,50 @@ pub use world::{MS, World};
 
 use node::State;
 
-/// Every so many-th seed runs twice, and both runs must be the same.
+/// Seeds that are a multiple of this number run twice, to check that runs are deterministic.
 const TWICE_EVERY: u64 = 100;
-/// Operations that must succeed after healing.
+/// Number of operations that must succeed after healing.
 const PROGRESS: u64 = 30;
 
-/// What one run showed.
+/// The result of one run.
 #[derive(Clone, Debug)]
 pub struct Report {
-    /// The options of the run.
     pub options: Options,
-    /// What was wrong, if anything.
+    /// The first violation that was detected, if any.
     pub violation: Option<String>,
-    /// What went wrong on purpose.
+    /// The faults that were injected.
     pub faults: Faults,
-    /// Operations in the history.
+    /// Number of operations in the history.
     pub operations: u64,
-    /// Those of them without a known outcome.
+    /// Number of operations whose outcome is unknown.
     pub unknown: u64,
-    /// Simulated milliseconds.
     pub simulated_ms: u64,
-    /// Entries that the group applied.
+    /// Number of log entries that the group applied.
     pub entries: u64,
-    /// Checksum over everything that happened.
+    /// Checksum of the run's events. Two runs of the same seed must produce the same value.
     pub trace: u64,
 }
 
-/// What many runs showed.
+/// The combined results of many runs.
 #[derive(Clone, Debug, Default)]
 pub struct Summary {
-    /// Runs.
+    /// Number of seeds that were run.
     pub seeds: u64,
-    /// Faults of all of them.
+    /// The faults injected in all runs.
     pub faults: Faults,
-    /// Operations in all histories.
+    /// Number of operations in all histories.
     pub operations: u64,
-    /// Operations without a known outcome.
+    /// Number of operations whose outcome is unknown.
     pub unknown: u64,
-    /// Simulated milliseconds.
     pub simulated_ms: u64,
-    /// Entries applied.
+    /// Number of log entries applied.
     pub entries: u64,
-    /// Runs that were made twice, with equal traces.
+    /// Number of seeds that were run twice and produced the same trace.
     pub repeated: u64,
 }
 
-/// Runs one seed. An error means that the simulation could not be made (no space for its folders), not that it
-/// found something.
+/// Runs one seed. Violations are returned in the report. An error means that the simulation could not be set
+/// up, for example because its directory could not be created.
 pub fn run<S: Service>(
     options: &Options,
     service: impl FnOnce(&Options, SimRng) -> S,
@@ -128,7 +128,7 @@ pub fn run<S: Service>(
 }
 
 impl Summary {
-    /// Adds what other runs showed.
+    /// Adds the results of other runs.
     pub fn merge(&mut self, other: &Summary) {
         self.seeds += other.seeds;
         self.faults.merge(&other.faults);
@@ -149,7 +149,8 @@ impl Summary {
     }
 }
 
-/// Runs one seed, and every hundredth twice. The error holds the seed's options and the command that repeats it.
+/// Runs one seed, twice if it is due for a determinism check. Returns the report and whether the seed ran
+/// twice. The error includes the seed's options and the command that reproduces it.
 fn run_checked(
     seed: u64,
     run: &dyn Fn(u64) -> std::io::Result<Report>,
@@ -167,8 +168,8 @@ fn run_checked(
     Ok((report, twice))
 }
 
-/// Runs the `seeds` in a row from `first` on, `jobs` at a time (each on one thread), and stops when one fails.
-/// `repeat` is the command that repeats one; `progress` hears of each that passed.
+/// Runs `seeds` consecutive seeds starting at `first`, on `jobs` threads, and stops at the first failure.
+/// `repeat` returns the command that reproduces a seed. `progress` is called for each run that passes.
 pub fn run_many(
     first: u64,
     seeds: u64,
@@ -210,7 +211,7 @@ pub fn run_many(
     outcome.into_inner().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The first report, of at most `seeds` seeds from `first` on, with a violation.
+/// Runs up to `seeds` consecutive seeds starting at `first`, and returns the first report with a violation.
 pub fn find(
     first: u64,
     seeds: u64,
@@ -229,7 +230,7 @@ fn failure(report: &Report, what: &str, repeat: &str) -> String {
     format!("{what}\noptions: {:#?}\nrepeat it: {repeat}", report.options)
 }
 
-/// Where the placeholder files go: memory where there is such a folder.
+/// Returns the directory for the simulated disks' placeholder files, preferring one in memory.
 fn scratch() -> PathBuf {
     let memory = PathBuf::from("/dev/shm");
     if memory.is_dir() {
@@ -240,13 +241,13 @@ fn scratch() -> PathBuf {
 }
 
 impl<S: Service> World<'_, S> {
-    /// What the members have applied.
+    /// Returns each member's id and applied index.
     pub(crate) fn applied(&self) -> Vec<(u64, u64)> {
         let members = self.nodes.values().filter(|n| self.is_member(n.id));
         members.map(|n| (n.id, n.applied)).collect()
     }
 
-    /// Whether all running members of the group have applied the same and hold the same state.
+    /// Returns whether all running members of the group have the same applied index and the same state.
     pub(crate) fn members_agree(&self) -> bool {
         if S::busy(self).is_some() {
             return false;

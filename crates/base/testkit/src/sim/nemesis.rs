@@ -1,4 +1,5 @@
-//! What goes wrong when, and what the administrators do meanwhile.
+//! Fault injection (the nemesis, in Jepsen's terms), and the simulated administrator who changes the
+//! membership meanwhile.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,7 +13,7 @@ use super::rng::SimRng;
 use super::service::Service;
 use super::world::{Event, MS, World};
 
-/// Most members at one time.
+/// The administrator adds no learner once the group has this many members.
 const MAX_MEMBERS: usize = 7;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,11 +29,13 @@ enum Act {
 pub(crate) struct Nemesis {
     rng: SimRng,
     partitions: u64,
-    /// The administrative act under way and when it began.
+    /// The administrative action in progress and its start time.
     acting: Option<(Act, u64)>,
-    /// Members as the administrators saw them last, with the index up to which that holds.
+    /// The membership that the administrator last read from a leader.
     members: Membership,
+    /// The leader's applied index at that read. Reads with a lower index are stale and ignored.
     members_at: u64,
+    /// Every node that has ever been seen as a member.
     ever: BTreeSet<u64>,
 }
 
@@ -54,6 +57,7 @@ impl Nemesis {
 }
 
 impl<S: Service> World<'_, S> {
+    /// Injects one random fault and schedules the next one.
     pub(crate) fn nemesis_acts(&mut self) {
         if self.healed {
             return;
@@ -65,7 +69,7 @@ impl<S: Service> World<'_, S> {
         let Some(victim) = self.nemesis.rng.pick(&up).copied() else {
             return;
         };
-        // Leaders are where most of the protocol happens.
+        // Target the leader more often, because it runs most of the protocol.
         let victim = self
             .leader()
             .filter(|_| self.nemesis.rng.chance(400))
@@ -163,8 +167,10 @@ impl<S: Service> World<'_, S> {
         self.at(self.now + lasts, Event::EndPartition { number });
     }
 
-    /// Damages one member's log, when the group can do without that member. The process is killed and not the
-    /// power: a flipped bit in the same moment as a lost mark looks like a torn write, to anybody.
+    /// Corrupts one member's log, if the group can tolerate losing that member.
+    ///
+    /// The process is killed without a power cut. If the update of the log's `MARK` file (the last durable
+    /// batch) were lost at the same time, the flipped bit would be indistinguishable from a torn write.
     fn flip_bit(&mut self, id: u64) {
         let dead_voter = self
             .nodes
@@ -183,6 +189,8 @@ impl<S: Service> World<'_, S> {
         }
     }
 
+    /// Starts a random leadership transfer or membership change, unless one began less than 3 s ago and is
+    /// still pending.
     pub(crate) fn admin_acts(&mut self) {
         let next = self.nemesis.rng.between(400, 2_000) * MS;
         self.at(self.now + next, Event::Admin);
@@ -199,7 +207,7 @@ impl<S: Service> World<'_, S> {
         let members = self.nemesis.members.clone();
         let dead = members.members.iter().map(|m| m.id).find(|id| self.is_dead(*id));
         if self.healed {
-            // Only what is needed to be whole again.
+            // After healing, only remove members whose log is corrupt, so that the group can recover.
             if let Some(dead) = dead {
                 self.begin(Act::Remove);
                 self.change(leader, ConfChange::Remove(dead));
@@ -269,7 +277,7 @@ impl<S: Service> World<'_, S> {
         self.nemesis.acting = Some((act, self.now));
     }
 
-    /// A running node that is no member: one whose addition came to nothing, or a new one.
+    /// Returns a running node that is not a member: either one whose addition failed earlier, or a new one.
     fn spare(&mut self) -> Peer {
         let members = &self.nemesis.members;
         let ever = &self.nemesis.ever;
@@ -288,7 +296,7 @@ impl<S: Service> World<'_, S> {
         self.nodes.get(&id).is_some_and(|n| n.state == State::Dead)
     }
 
-    /// Learns the members from the leader, and stops nodes that are members no more.
+    /// Reads the membership from the leader, and stops the nodes that are no longer members.
     pub(crate) fn look_at_members(&mut self, leader: u64) {
         let status = self
             .nodes
@@ -332,7 +340,7 @@ impl<S: Service> World<'_, S> {
         self.faults.add(fault, u64::from(done));
     }
 
-    /// Ends all faults, but for one member in liveness mode.
+    /// Ends all faults. In liveness mode, then injects one permanent fault.
     pub(crate) fn heal(&mut self) {
         self.healed = true;
         self.cuts.clear();
@@ -353,14 +361,16 @@ impl<S: Service> World<'_, S> {
         S::healed(self);
     }
 
+    /// Permanently stops one voter or blocks its links in one direction, if the group can make progress
+    /// without it.
     fn lasting_fault(&mut self) {
         if let Some(leader) = self.leader() {
             self.look_at_members(leader);
         }
         let members = self.nemesis.members.clone();
         let voters: Vec<u64> = members.voters().collect();
-        // Joint or damaged configurations may need every member that is left. A damaged member that is no voter may
-        // become one by a change under way.
+        // A joint configuration, or one with a corrupt member, may need every remaining member. A corrupt
+        // non-voter counts too, because a pending change may promote it.
         let whole = members.outgoing.is_empty()
             && voters.len() >= 3
             && self.nodes.values().all(|n| n.state != State::Dead)

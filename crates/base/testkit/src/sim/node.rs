@@ -1,4 +1,4 @@
-//! One member: its disks, and the host while it runs.
+//! A simulated member: its disks and, while it runs, its Raft host.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -15,23 +15,24 @@ use super::journal::SharedJournal;
 use super::options::HostBug;
 use super::service::{Boot, Service};
 
-/// The one group of the simulation.
+/// The id of the Raft group that runs on all members.
 pub const GROUP: u64 = 1;
 
 thread_local! {
-    /// A panic in a host is one of the things that are simulated: it must not fill the terminal.
+    /// Set while host code runs. Injected faults make hosts panic, and those panics are not printed.
     static QUIET: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Whether panics of simulated hosts are printed all the same.
+/// Whether the panics of simulated hosts are printed anyway.
 static SHOW_PANICS: AtomicBool = AtomicBool::new(false);
 
-/// Prints the panics of simulated hosts, for somebody who looks into one seed.
+/// Enables printing the panics of simulated hosts, which helps when debugging a single seed.
 pub fn show_panics(show: bool) {
     SHOW_PANICS.store(show, Ordering::Relaxed);
 }
 
-/// Keeps the panics of simulated hosts from being printed; all others are, as before.
+/// Installs a panic hook that suppresses the panics of simulated hosts and passes all others to the previous
+/// hook.
 pub(crate) fn install_panic_hook() {
     static ONCE: std::sync::Once = std::sync::Once::new();
     ONCE.call_once(|| {
@@ -44,6 +45,7 @@ pub(crate) fn install_panic_hook() {
     });
 }
 
+/// Calls `run`, and converts a panic into an error with its message instead of printing it.
 fn quietly<T>(run: impl FnOnce() -> T) -> Result<T, String> {
     QUIET.with(|q| q.set(true));
     let result = catch_unwind(AssertUnwindSafe(run));
@@ -56,20 +58,20 @@ fn quietly<T>(run: impl FnOnce() -> T) -> Result<T, String> {
     })
 }
 
-/// What a member is doing.
+/// The lifecycle state of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum State {
-    /// It runs.
+    /// The process is running.
     Up,
-    /// It was killed; it will be started again.
+    /// The process was killed and will be restarted.
     Down,
-    /// Its log was found damaged: it must be replaced.
+    /// The member's log is corrupt, so the member must be replaced.
     Dead,
-    /// It is no member any more.
+    /// The node has been stopped permanently, normally because it was removed from the group.
     Removed,
 }
 
-/// Who waits for a reply of a host.
+/// The originator of a request that is waiting for a host's reply.
 #[derive(Debug)]
 pub(crate) enum Waiter<A> {
     Service(A),
@@ -85,18 +87,19 @@ pub(crate) struct Node<S: Service> {
     pub(crate) state_disk: MemoryDisk,
     dir: PathBuf,
     initial: Vec<Peer>,
-    /// Counts starts; events for an earlier start are void.
+    /// Incremented on every start and stop. Events scheduled for an earlier generation are ignored.
     pub(crate) life: u64,
     pub(crate) inbox: Vec<Input>,
-    /// When the inbox will be looked at, if that is set.
+    /// The time at which the inbox is scheduled to be processed, if any.
     pub(crate) wake_at: Option<u64>,
     pub(crate) busy_until: u64,
     pub(crate) paused_until: u64,
     pub(crate) tick_us: u64,
     pub(crate) waiting: BTreeMap<u64, Waiter<S::Ask>>,
-    /// A bit of its log was flipped at some time.
+    /// Whether a bit in this member's log has ever been flipped.
     pub(crate) flipped: bool,
-    /// First log index and applied index seen last, to notice compactions and snapshots.
+    /// The last observed first log index. Together with `applied`, it is used to detect compactions and
+    /// installed snapshots.
     pub(crate) first_index: u64,
     pub(crate) applied: u64,
 }
@@ -125,7 +128,7 @@ impl<S: Service> Node<S> {
         }
     }
 
-    /// Starts the process. An error says why the host would not open.
+    /// Starts the process. Fails if the state machine or the host cannot be opened.
     pub(crate) fn start(
         &mut self,
         incarnation: u64,
@@ -182,10 +185,11 @@ impl<S: Service> Node<S> {
         Ok(())
     }
 
-    /// Ends the process. Whoever waited for it never gets an answer.
+    /// Stops the process and returns the waiters that will never get a reply.
     pub(crate) fn stop(&mut self, state: State) -> Vec<Waiter<S::Ask>> {
         self.disk.detach();
-        // The log engine's threads end here; what it still writes goes nowhere.
+        // Dropping the host ends the log engine's threads. The disk is already detached, so their final
+        // writes have no effect.
         let host = self.host.take();
         let _ = quietly(move || drop(host));
         self.view = None;
@@ -197,8 +201,11 @@ impl<S: Service> Node<S> {
         std::mem::take(&mut self.waiting).into_values().collect()
     }
 
-    /// One round over everything that waits, at so many microseconds. `Err` says why the host stopped. `early` gets the
-    /// messages that leave before a sync, each with how long the round had taken by then.
+    /// Runs one host round over the inbox at the time `now`, in microseconds. Returns the output and the time
+    /// spent in syncs, or the reason why the host stopped.
+    ///
+    /// Messages that are sent before a sync are added to `early`, each with the time that the round had taken
+    /// until then.
     pub(crate) fn round(
         &mut self,
         now: u64,
@@ -206,7 +213,7 @@ impl<S: Service> Node<S> {
     ) -> Result<(Output, Duration), String> {
         super::block_cache::evict()?;
         let mut inputs = std::mem::take(&mut self.inbox);
-        // Its own clock is as fast as its ticks.
+        // The node's clock is skewed by the same factor as its ticks.
         inputs.push(Input::Clock(Duration::from_micros(now * 100_000 / self.tick_us)));
         let Some(host) = &mut self.host else {
             return Err("not running".to_owned());
@@ -220,7 +227,7 @@ impl<S: Service> Node<S> {
         output.map(|output| (output, waited + self.disk.take_waited()))
     }
 
-    /// Something that is done between two rounds. `Err` says why the host stopped.
+    /// Calls `act` on the host between two rounds. An error holds the reason why the host stopped.
     pub(crate) fn between<T>(
         &mut self,
         act: impl FnOnce(&mut Host<SimFileSystem>) -> Result<T, String>,
@@ -230,6 +237,7 @@ impl<S: Service> Node<S> {
         quietly(|| act(host)).and_then(|done| done)
     }
 
+    /// Returns the current term if this node considers itself the leader.
     pub(crate) fn leads(&self) -> Option<u64> {
         let info = self.host.as_ref()?.leader(GROUP)?;
         (info.role == Role::Leader).then_some(info.term)
@@ -237,7 +245,7 @@ impl<S: Service> Node<S> {
 }
 
 impl<S: Service> Drop for Node<S> {
-    /// The log engine syncs when it goes; on a disk that is about to fail a sync that would be a loud end.
+    /// Detaches the disk first. The log engine syncs on drop, and would panic if that sync were set to fail.
     fn drop(&mut self) {
         self.stop(State::Removed);
     }

@@ -1,11 +1,11 @@
-//! What one seed means.
+//! The parameters of a run, which are derived from its seed.
 
 use super::rng::SimRng;
 
-/// Bugs that are planted below the service, in disks and hosts, to prove that the simulator finds bugs.
+/// A bug planted below the service, in the disk or the Raft host, to prove that the simulator detects it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HostBug {
-    /// The disk says that a sync worked, and does nothing.
+    /// The disk reports a successful sync without performing it.
     SkippedFsync,
     /// Term and vote are not stored: a restarted member votes twice.
     DoubleVote,
@@ -13,53 +13,53 @@ pub enum HostBug {
     ReusedReadContext,
     /// A write is acknowledged before a majority has it.
     AckBeforeCommit,
-    /// A leader goes on reading by its lease when that has ended.
+    /// A leader keeps serving lease reads after its lease has expired.
     EndlessLease,
 }
 
 /// How a run ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// Faults all the time; then everything is healed, and all members must agree.
+    /// All faults are healed, and all members must then converge to the same state.
     Safety,
-    /// Faults; then all is healed but one member, which stays cut off in one direction or stays down, and the
-    /// others must make progress.
+    /// All faults are healed, but one member then stays down or blocked in one direction. The others must
+    /// make progress.
     Liveness,
 }
 
-/// Everything that a run depends on. Printed when it fails.
+/// All inputs of a run. They are printed when the run fails.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The seed; all below follow from it unless set otherwise.
+    /// The random seed. [`Options::of`] derives the other fields from it.
     pub seed: u64,
-    /// Voters at the start.
+    /// Initial number of voters.
     pub members: u64,
-    /// A planted bug.
+    /// The bug to plant, if any.
     pub plant: Option<HostBug>,
     /// How the run ends.
     pub mode: Mode,
-    /// Simulated milliseconds with faults.
+    /// Duration of the fault-injection phase, in simulated milliseconds.
     pub chaos_ms: u64,
-    /// Simulated milliseconds within which there must be progress after healing.
+    /// Time limit for making progress after healing, in simulated milliseconds.
     pub heal_ms: u64,
-    /// Simulated milliseconds that members have to become equal, and clients to end what they do.
+    /// Time limit for clients to finish and members to converge, in simulated milliseconds.
     pub agree_ms: u64,
-    /// Clients, each with one operation at a time.
+    /// Number of clients. Each runs one operation at a time.
     pub clients: u32,
-    /// Messages lost, of 1000.
+    /// Probability that a message is lost.
     pub lose: u64,
-    /// Messages doubled, of 1000.
+    /// Probability that a message is duplicated.
     pub double: u64,
-    /// Messages that come late (up to three seconds), of 1000.
+    /// Probability that a message is delayed by up to three more seconds.
     pub late: u64,
-    /// Longest usual delay of a message, microseconds.
+    /// Maximum random delay of an ordinary message, in microseconds.
     pub delay_us: u64,
-    /// Milliseconds between faults, on average.
+    /// Average interval between faults, in milliseconds.
     pub fault_every_ms: u64,
 }
 
 impl Options {
-    /// The options that `seed` stands for.
+    /// Derives the options from `seed`.
     pub fn of(seed: u64, members: u64) -> Options {
         let mut rng = SimRng::new(seed ^ 0x0071_0715);
         let calm = rng.chance(150);

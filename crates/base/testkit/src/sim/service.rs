@@ -1,4 +1,4 @@
-//! What a service must say about itself to be simulated.
+//! The trait that a service implements to run in the simulator.
 
 use raft_host::{GroupConfig, GroupId, LeaderInfo, NodeId, Peer, Reply, StateMachine};
 
@@ -7,23 +7,23 @@ use super::node::GROUP;
 use super::world::World;
 use kv_engine::MemoryDisk;
 
-/// A member's process is about to start.
+/// The context for starting a member's process.
 #[derive(Debug)]
 pub struct Boot<'a> {
-    /// The member.
+    /// The member's node id.
     pub node: u64,
-    /// The disk of its state machine; it outlives the process.
+    /// The state machine's disk, which outlives the process.
     pub disk: &'a MemoryDisk,
-    /// Where the members' machines write what they applied.
+    /// The journal in which the members' state machines record what they apply.
     pub journal: SharedJournal,
-    /// Microseconds of true time that this member takes for 100 000.
+    /// Simulation time, in microseconds, that passes while this member's clock advances by 100 ms.
     pub tick_us: u64,
-    /// The first members of a group that runs on all of them; empty for a member that joins.
+    /// The initial members of a group that runs on all nodes. Empty for a member that joins later.
     pub initial: &'a [Peer],
 }
 
 impl Boot<'_> {
-    /// One group on all members, with this machine.
+    /// Returns the configuration for a single group that runs `machine` on all members.
     pub fn one_group(&self, machine: Box<dyn StateMachine>) -> Vec<GroupConfig> {
         vec![GroupConfig {
             id: GROUP,
@@ -33,81 +33,84 @@ impl Boot<'_> {
     }
 }
 
-/// Figures of one run.
+/// Operation counts of one run.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Totals {
-    /// Operations in the history.
+    /// Number of operations in the history.
     pub operations: u64,
-    /// Those of them without a known outcome.
+    /// Number of operations whose outcome is unknown.
     pub unknown: u64,
 }
 
-/// A replicated service on simulated members, and its users.
+/// A replicated service that runs on simulated members, together with its clients.
 ///
-/// The value lies in [`World::service`]; the functions that act take the whole world. All randomness must come from
-/// [`super::SimRng`]s forked in the world's making, all time from [`World::now`].
+/// The value is stored in [`World::service`], so callbacks that act on the simulation take the whole world
+/// instead of `self`. All randomness must come from [`super::SimRng`]s forked when the world was created, and
+/// all time from [`World::now`].
 pub trait Service: Sized {
-    /// What of a member's state outsiders see while its process runs.
+    /// A handle for inspecting a member's state while its process runs.
     type View;
-    /// What the service schedules for itself.
+    /// An event that the service schedules with [`World::schedule`].
     type Event: std::fmt::Debug;
-    /// Who waits for an answer of a member's host.
+    /// The context of a request to a member's host, which is handed back with the reply.
     type Ask: std::fmt::Debug;
-    /// Kinds of events of the service's own that a whole run must contain.
+    /// The service-specific events that must each occur at least once in a batch of seeds.
     const KINDS: &'static [&'static str];
-    /// Whether administrators change the members of the one group, [`GROUP`]. A service with other groups sees to them itself.
+    /// Whether the simulated administrator changes the membership of [`GROUP`]. A service with other groups
+    /// manages their membership itself.
     const ADMINISTERED: bool = true;
 
-    /// Opens the groups of a member whose process starts. An error is a finding.
+    /// Opens the Raft groups of a member that is starting. An error is a violation, unless the member's log
+    /// was corrupted on purpose.
     fn open(&mut self, boot: &Boot<'_>) -> Result<(Vec<GroupConfig>, Self::View), String>;
 
-    /// After how many quiet ticks the members' group sleeps; `None`: never.
+    /// Number of idle ticks after which a group goes to sleep, or `None` if groups never sleep.
     fn sleep_ticks(&self) -> Option<u64> {
         None
     }
 
-    /// For how many ticks a leader reads without asking; 0: it always asks.
+    /// Duration of a leader's read lease in ticks. With 0, the leader confirms every read with a quorum.
     fn lease_ticks(&self) -> u64 {
         0
     }
 
-    /// The members run: clients begin.
+    /// Called once the initial members are running, to start the clients.
     fn begin(world: &mut World<'_, Self>);
 
-    /// Something that was scheduled is due.
+    /// Called when a scheduled event is due.
     fn act(world: &mut World<'_, Self>, event: Self::Event);
 
-    /// A host answered at time `at`, which may lie a little ahead of now.
+    /// Called when a host replies. `at` is the time of the reply, which may be slightly later than now.
     fn answered(world: &mut World<'_, Self>, ask: Self::Ask, node: u64, reply: Reply, at: u64);
 
-    /// The process that was asked is gone.
+    /// Called when a process stops before it has replied to a request.
     fn lost(world: &mut World<'_, Self>, ask: Self::Ask);
 
-    /// A member is about to take what has happened to it.
+    /// Called before a member processes its inbox.
     fn before_round(_world: &mut World<'_, Self>, _node: u64) {}
 
-    /// A member has finished a round at time `at`; `leader` is set when its leader or term changed.
+    /// Called when a member has finished a round at time `at`. `leader` is set if its leader or term changed.
     fn after_round(_world: &mut World<'_, Self>, _node: u64, _leader: Option<LeaderInfo>, _at: u64) {}
 
-    /// A member heard of a group that does not run there.
+    /// Called when a member receives a message for a group that it does not run.
     fn unknown_group(_world: &mut World<'_, Self>, _node: u64, _group: GroupId, _from: NodeId) {}
 
-    /// A member's process ended; its view is gone.
+    /// Called after a member's process has stopped and its view has been dropped.
     fn stopped(_world: &mut World<'_, Self>, _node: u64) {}
 
-    /// All faults are over (but the lasting one of liveness mode).
+    /// Called when all faults have been healed, except for the permanent one in liveness mode.
     fn healed(_world: &mut World<'_, Self>) {}
 
-    /// Operations that have succeeded; must grow after healing.
+    /// Returns the number of operations that have succeeded. It must keep growing after healing.
     fn successes(&self) -> u64;
 
-    /// Clients stop after what they are doing.
+    /// Makes the clients stop after their current operations.
     fn rest(&mut self);
 
-    /// What is under way that must end before the members are compared.
+    /// Describes any work in progress that must finish before the members are compared.
     fn busy(world: &World<'_, Self>) -> Option<&'static str>;
 
-    /// Where the members have not come to the same state.
+    /// Describes how the members differ, or returns `None` if they have converged.
     fn difference(world: &World<'_, Self>) -> Option<String> {
         (!world.members_agree()).then(|| {
             let what = Self::busy(world).unwrap_or("their states differ");
@@ -115,12 +118,12 @@ pub trait Service: Sized {
         })
     }
 
-    /// Checksum of a member's whole state, for comparing members.
+    /// Returns a checksum of a member's whole state, for comparing members.
     fn digest(view: &Self::View) -> Result<u64, String>;
 
-    /// The run is over: judges what clients saw.
+    /// Checks the clients' history at the end of the run.
     fn finish(world: &mut World<'_, Self>) -> Result<(), String>;
 
-    /// The figures.
+    /// Returns the run's operation counts.
     fn totals(&self) -> Totals;
 }

@@ -1,4 +1,4 @@
-//! The simulated world: members, network, clock, and the order in which things happen.
+//! The simulation's event loop, with its members, network and virtual clock.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -36,6 +36,7 @@ pub(crate) enum Event<E> {
     EndSlow { node: u64 },
 }
 
+/// A scheduled event. Events are ordered by time and then by insertion order, which keeps runs deterministic.
 struct Queued<E> {
     at: u64,
     seq: u64,
@@ -59,10 +60,10 @@ impl<E> Ord for Queued<E> {
     }
 }
 
-/// Members, network, clock and queue of what will happen, with the service that runs on them.
+/// The state of a simulation: members, network, clock and event queue, and the service under test.
 pub struct World<'a, S: Service> {
     pub(crate) options: &'a Options,
-    /// Microseconds since the beginning.
+    /// Simulated time since the start of the run, in microseconds.
     pub now: u64,
     /// The service and its clients.
     pub service: S,
@@ -72,18 +73,19 @@ pub struct World<'a, S: Service> {
     pub(crate) nodes: BTreeMap<u64, Node<S>>,
     dir: &'a Path,
     pub(crate) next_node: u64,
-    /// Links that carry nothing, by the partition that cut them.
+    /// The blocked links `(from, to)` of each active partition, by partition number.
     pub(crate) cuts: BTreeMap<u64, BTreeSet<(u64, u64)>>,
+    /// The latest scheduled arrival time on each link, used to count reordered messages.
     last_delivery: BTreeMap<(u64, u64), u64>,
     pub(crate) nemesis: Nemesis,
-    /// What the members applied.
+    /// The record of what the members have applied.
     pub journal: SharedJournal,
-    /// What went wrong on purpose, and what else must have happened.
+    /// Counts of injected faults and service-specific events.
     pub faults: Faults,
-    /// Who leads a term of a group.
+    /// The leader that was observed for each group and term.
     leaders: BTreeMap<(GroupId, u64), u64>,
     pub(crate) trace: u64,
-    /// Faults are over.
+    /// Whether the fault-injection phase has ended.
     pub healed: bool,
     pub(crate) next_request: u64,
 }
@@ -143,7 +145,7 @@ impl<'a, S: Service> World<'a, S> {
         world
     }
 
-    /// A new member with empty disks, started.
+    /// Creates and starts a node with empty disks, and returns its id.
     pub(crate) fn add_node(&mut self, initial: Vec<Peer>) -> u64 {
         let id = self.next_node;
         self.next_node += 1;
@@ -171,12 +173,12 @@ impl<'a, S: Service> World<'a, S> {
         self.journal.lock().violation.clone()
     }
 
-    /// Something is wrong: the run ends with the first such remark.
+    /// Records a violation, which ends the run. Only the first one is reported.
     pub fn fail(&self, what: String) {
         self.journal.lock().fail(what);
     }
 
-    /// Adds to the checksum over everything that happened.
+    /// Mixes `numbers` into the trace checksum, which detects nondeterministic runs.
     pub fn note(&mut self, numbers: &[u64]) {
         for number in numbers {
             self.trace = (self.trace ^ number)
@@ -185,7 +187,7 @@ impl<'a, S: Service> World<'a, S> {
         }
     }
 
-    /// Runs until `until` (microseconds), or until something is wrong, or `done` says so.
+    /// Processes events until the time `until` (in microseconds), a violation, or `done` returns true.
     pub(crate) fn run(&mut self, until: u64, done: impl Fn(&World<'_, S>) -> bool) {
         loop {
             if self.violation().is_some() || done(self) {
@@ -213,7 +215,7 @@ impl<'a, S: Service> World<'a, S> {
                     return;
                 };
                 let every = n.tick_us;
-                // A paused process gets no ticks; it does not get the lost ones later either.
+                // A paused process gets no ticks, and the missed ones are not delivered later.
                 if self.now >= n.paused_until {
                     n.inbox.push(Input::Tick);
                     if (self.now / every).is_multiple_of(TRIM_TICKS) {
@@ -249,7 +251,7 @@ impl<'a, S: Service> World<'a, S> {
         }
     }
 
-    /// Sees to it that a member looks at its inbox as soon as it can.
+    /// Schedules a round for the member as soon as it is neither busy nor paused.
     pub(crate) fn wake(&mut self, node: u64) {
         let now = self.now;
         let Some(n) = self.nodes.get_mut(&node) else {
@@ -311,7 +313,7 @@ impl<'a, S: Service> World<'a, S> {
         let now = self.now;
         let after = |waited: std::time::Duration| now + 30 + u64::try_from(waited.as_micros()).unwrap_or(0);
         let outcome = node.round(now, &mut early);
-        // They are on their way even if the sync after them failed.
+        // Messages that left before the sync are delivered even if the sync then failed.
         for (message, waited) in early {
             self.send(message, after(waited));
         }
@@ -324,7 +326,7 @@ impl<'a, S: Service> World<'a, S> {
         }
     }
 
-    /// A host stopped by itself.
+    /// Handles a host that stopped on its own. This is a violation unless an injected fault explains it.
     fn stopped(&mut self, id: u64, why: &str) {
         let Some(node) = self.nodes.get_mut(&id) else {
             return;
@@ -340,14 +342,15 @@ impl<'a, S: Service> World<'a, S> {
             self.faults.add(Fault::DamageDetected, 1);
         }
         self.kill(id, if damaged { State::Dead } else { State::Down });
-        // What a failed sync left on the disk is unknown; so is what the process had written.
+        // After a failed sync, any unsynced write may or may not have reached the disk. Model that as a power
+        // cut.
         self.cut_power(id);
         let life = self.nodes.get(&id).map_or(0, |n| n.life);
         let after = self.rng.between(300, 2_000) * MS;
         self.at(self.now + after, Event::Restart { node: id, life });
     }
 
-    /// Ends a process; clients that wait for it learn nothing.
+    /// Stops a member's process. Its pending requests never get a reply.
     pub(crate) fn kill(&mut self, id: u64, state: State) {
         let Some(node) = self.nodes.get_mut(&id) else {
             return;
@@ -363,7 +366,7 @@ impl<'a, S: Service> World<'a, S> {
         }
     }
 
-    /// The disks of a stopped member lose what was not synced.
+    /// Drops a random suffix of the unsynced writes on a stopped member's disks.
     pub(crate) fn cut_power(&mut self, id: u64) {
         let Some(node) = self.nodes.get_mut(&id) else {
             return;
@@ -377,6 +380,7 @@ impl<'a, S: Service> World<'a, S> {
         self.faults.add(Fault::StateLost, unsynced - keep);
     }
 
+    /// Dispatches the output of a round, and checks that no term has two leaders.
     fn handle(&mut self, id: u64, output: Output, at: u64) {
         self.note(&[
             id,
@@ -420,7 +424,7 @@ impl<'a, S: Service> World<'a, S> {
         }
     }
 
-    /// Notices compactions and installed snapshots.
+    /// Counts the log compactions and snapshot installs since the member's previous round.
     fn watch_log(&mut self, id: u64) {
         let Some(node) = self.nodes.get_mut(&id) else {
             return;
@@ -480,7 +484,7 @@ impl<'a, S: Service> World<'a, S> {
         }
     }
 
-    /// Gives a member something to do on behalf of a waiter.
+    /// Queues a request in a member's inbox and registers `waiter` for its reply.
     pub(crate) fn put_to(&mut self, node: u64, waiter: Waiter<S::Ask>, input: impl FnOnce(u64) -> Input) {
         let id = self.next_request;
         self.next_request += 1;
@@ -499,7 +503,7 @@ impl<'a, S: Service> World<'a, S> {
         });
     }
 
-    /// Members whose process runs.
+    /// Returns the ids of the nodes whose process is running.
     pub fn up(&self) -> Vec<u64> {
         self.nodes
             .values()
@@ -508,7 +512,7 @@ impl<'a, S: Service> World<'a, S> {
             .collect()
     }
 
-    /// The member that leads the highest term.
+    /// Returns the member that is leader in the highest term.
     pub fn leader(&self) -> Option<u64> {
         let leading = self
             .nodes
@@ -517,7 +521,7 @@ impl<'a, S: Service> World<'a, S> {
         leading.max().map(|(_, id)| id)
     }
 
-    /// Where each member stands, for whoever reads a finding.
+    /// Describes the state of every member and partition, for a violation report.
     pub(crate) fn standing(&self) -> String {
         let lines = self.nodes.values().map(|node| {
             let status = node.host.as_ref().and_then(|host| host.status(GROUP));
@@ -543,34 +547,35 @@ impl<'a, S: Service> World<'a, S> {
             .join("\n")
     }
 
-    /// What the seed stands for.
     pub fn options(&self) -> &Options {
         self.options
     }
 
-    /// Schedules something of the service's own.
+    /// Schedules a service event for the time `at`.
     pub fn schedule(&mut self, at: u64, event: S::Event) {
         self.at(at, Event::Service(event));
     }
 
-    /// Gives a member's host something to do; `ask` comes back with the answer.
+    /// Sends a request to a member's host. `ask` is handed back to the service with the reply.
     pub fn ask(&mut self, node: u64, ask: S::Ask, input: impl FnOnce(u64) -> Input) {
         self.put_to(node, Waiter::Service(ask), input);
     }
 
-    /// Gives a member's host something to do that is not answered.
+    /// Sends a member's host an input that has no reply.
     pub fn tell(&mut self, node: u64, input: Input) {
         self.with_node(node, |n| n.inbox.push(input));
         self.wake(node);
     }
 
-    /// Opens one more group at a member. False: its host has stopped over it.
+    /// Opens another group on a member. Returns false if the member is not running or its host stopped as a
+    /// result.
     pub fn add_group(&mut self, node: u64, group: GroupConfig) -> bool {
         let added = self.between(node, |host| host.add_group(group).map_err(|e| e.to_string()));
         added.is_some()
     }
 
-    /// Removes a group from a member. False: it has a leader and stays, or the host has stopped.
+    /// Removes a group from a member. Returns false if the group has a leader and therefore stays, or if the
+    /// host has stopped.
     pub fn remove_group(&mut self, node: u64, group: GroupId) -> bool {
         let removed = self.between(node, |host| host.remove_group(group).map_err(|e| e.what));
         let Some(Some(replies)) = removed else {
@@ -596,41 +601,41 @@ impl<'a, S: Service> World<'a, S> {
         }
     }
 
-    /// A group as a member's host sees it.
+    /// Returns the status of `group` on a running member.
     pub fn status(&self, node: u64, group: GroupId) -> Option<Status> {
         let node = self.nodes.get(&node).filter(|n| n.state == State::Up)?;
         node.host.as_ref()?.status(group)
     }
 
-    /// What is seen of a member whose process runs.
+    /// Returns the view of a member's state, if its process is running.
     pub fn view(&self, node: u64) -> Option<&S::View> {
         let node = self.nodes.get(&node).filter(|n| n.state == State::Up)?;
         node.view.as_ref()
     }
 
-    /// As [`World::view`], with the service beside it.
+    /// Like [`World::view`], but mutable and together with the service.
     pub fn view_mut(&mut self, node: u64) -> Option<(&mut S::View, &mut S)> {
         let node = self.nodes.get_mut(&node).filter(|n| n.state == State::Up)?;
         Some((node.view.as_mut()?, &mut self.service))
     }
 
-    /// A member's process: it counts starts.
+    /// Returns the generation of a member's process, which changes on every start and stop.
     pub fn life(&self, node: u64) -> u64 {
         self.nodes.get(&node).map_or(0, |n| n.life)
     }
 
-    /// When a member can do something next: it may be paused, or wait for its disk.
+    /// Returns the earliest time at which a member can run again. It may be paused or waiting for its disk.
     pub fn free_at(&self, node: u64) -> u64 {
         let busy = self.nodes.get(&node).map(|n| n.busy_until.max(n.paused_until));
         busy.unwrap_or(0).max(self.now)
     }
 
-    /// Microseconds of true time that a member takes for 100 000.
+    /// Returns the simulation time, in microseconds, that passes while a member's clock advances by 100 ms.
     pub fn tick_us(&self, node: u64) -> u64 {
         self.nodes.get(&node).map_or(100_000, |n| n.tick_us)
     }
 
-    /// Stops a member's process for so many microseconds.
+    /// Pauses a member's process for `lasts` microseconds.
     pub fn pause(&mut self, node: u64, lasts: u64) {
         self.faults.add(Fault::Paused, 1);
         let until = self.now + lasts;
@@ -638,28 +643,29 @@ impl<'a, S: Service> World<'a, S> {
         self.wake(node);
     }
 
-    /// Who a member's host says leads.
+    /// Returns the leader of [`GROUP`] according to a member.
     pub fn leader_of(&self, node: u64) -> Option<LeaderInfo> {
         self.leader_in(node, GROUP)
     }
 
-    /// The same for any group.
+    /// Returns the leader of `group` according to a member.
     pub fn leader_in(&self, node: u64, group: GroupId) -> Option<LeaderInfo> {
         let node = self.nodes.get(&node).filter(|n| n.state == State::Up)?;
         node.host.as_ref()?.leader(group)
     }
 
-    /// The member that leads `term`, if any has been seen to.
+    /// Returns the member that was observed as leader in `term`, if any.
     pub fn leader_of_term(&self, term: u64) -> Option<u64> {
         self.leaders.get(&(GROUP, term)).copied()
     }
 
-    /// Whether what `from` sends now would reach `to`.
+    /// Returns whether the link from `from` to `to` is currently not blocked by a partition.
     pub fn connected(&self, from: u64, to: u64) -> bool {
         !self.cuts.values().any(|cut| cut.contains(&(from, to)))
     }
 
-    /// When a message of the service's own from one member to another arrives; `None` when it is lost.
+    /// Simulates a service-level message between two members that is sent at time `at`. Returns its arrival
+    /// time, or `None` if it is lost.
     pub fn hop(&mut self, from: u64, to: u64, at: u64) -> Option<u64> {
         if !self.connected(from, to) || (!self.healed && self.rng.chance(self.options.lose)) {
             return None;
@@ -667,12 +673,13 @@ impl<'a, S: Service> World<'a, S> {
         Some(at + 100 + self.rng.below(self.options.delay_us))
     }
 
-    /// Whether a member is, as far as the administrators know, one of the group.
+    /// Returns whether a node belongs to the group, according to the membership that the administrator last
+    /// read.
     pub fn is_member(&self, node: u64) -> bool {
         self.members().get(node).is_some_and(|m| !m.address.is_empty())
     }
 
-    /// Whether a member is a learner, as far as the administrators know.
+    /// Returns whether a node is a learner, according to the membership that the administrator last read.
     pub fn is_learner(&self, node: u64) -> bool {
         self.members().get(node).is_some_and(|m| m.learner)
     }

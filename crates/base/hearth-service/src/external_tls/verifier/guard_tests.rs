@@ -1,4 +1,4 @@
-//! Revocation lists and allow-lists.
+//! Tests that the verifier enforces revocation lists and allow-lists.
 
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType, IsCa, Issuer, KeyIdMethod,
@@ -109,7 +109,7 @@ fn a_revoked_leaf_or_intermediate_is_refused_on_both_sides() {
         (LEAF_SERIAL, false),
         (INTERMEDIATE_SERIAL, false),
     ] {
-        // The second list of a file counts too.
+        // Every CRL in the file must be read, not only the first.
         let lists = [chain.list_revoking(OTHER_SERIAL), chain.list_revoking(serial)];
         std::fs::write(&path, lists.concat()).unwrap();
         let verifier = chain.verifier(settings.clone()).unwrap();

@@ -1,4 +1,4 @@
-//! Reads a response into a strict type, by removing or replacing whatever the type refuses as unknown.
+//! Decodes a response into a strict type by removing or replacing whatever the type rejects as unknown.
 
 use serde::de::{DeserializeOwned, Error as _};
 use serde_json::Value;
@@ -9,7 +9,7 @@ use super::{LIST_MAPS, TEXT_MAPS, UnknownValue};
 /// Maximum number of distinct unknown fields and values in one response. Each costs one more pass.
 const MAX_REPAIRS: usize = 1000;
 
-/// A response that is being made readable.
+/// A JSON response that is repaired step by step until it decodes.
 pub(super) struct Document {
     json: Value,
     stand_ins: &'static [&'static str],
@@ -18,11 +18,12 @@ pub(super) struct Document {
 
 enum Step {
     Field(String),
-    /// Every item of an array, so that a long list needs no more passes than one item.
+    /// Matches every item of an array, so that a long list needs no more passes than a single item.
     Items,
 }
 
-/// Where an unknown word is: among the keys of the object at `path`, or the string at `path`.
+/// The position of an unknown string: a key of the object at `path` if `is_key` is set, otherwise the value
+/// at `path`.
 struct Location {
     path: Vec<Step>,
     is_key: bool,
@@ -47,6 +48,8 @@ impl Document {
         Err(serde_json::Error::custom("too many unknown fields and values"))
     }
 
+    /// Removes or replaces the part of the document that caused `error`. Fails if the error is not caused by
+    /// unknown data.
     fn repair(&mut self, error: &Error) -> serde_json::Result<()> {
         let unreadable = || serde_json::Error::custom(error);
         let Error::Unknown {
@@ -112,7 +115,7 @@ fn remove_unknown_entries(json: &mut Value) -> bool {
     is_changed
 }
 
-/// Returns whether an entry was removed.
+/// Removes the entries of `map` whose value fails `is_known`, and returns whether there were any.
 fn retain_entries(map: &mut Value, is_known: fn(&Value) -> bool) -> bool {
     let Value::Object(entries) = map else {
         return false;
@@ -122,9 +125,9 @@ fn retain_entries(map: &mut Value, is_known: fn(&Value) -> bool) -> bool {
     entries.len() < count
 }
 
-/// Finds the key or string at `address`.
+/// Finds the key or string value whose bytes are stored at the memory address `address`.
 fn locate(json: &Value, address: usize) -> Option<Location> {
-    // All empty strings have the same address.
+    // All empty strings share one address, so the address cannot identify them.
     let is_there = |text: &str| !text.is_empty() && text.as_ptr().addr() == address;
     let here = |is_key| Location {
         path: Vec::new(),
@@ -151,6 +154,7 @@ fn locate(json: &Value, address: usize) -> Option<Location> {
     }
 }
 
+/// Applies `change` to every value that `path` matches.
 fn for_each(json: &mut Value, path: &[Step], change: &dyn Fn(&mut Value)) {
     match path.split_first() {
         None => change(json),

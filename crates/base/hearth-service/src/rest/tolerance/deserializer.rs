@@ -1,7 +1,8 @@
-//! A JSON deserializer whose errors say which key or string a type does not know.
+//! A JSON deserializer whose errors identify the key or string that a type does not know.
 //!
-//! A path would not do: serde buffers the fields of a `flatten`ed struct and reports their errors at the outer struct.
-//! Strings stay borrowed through that buffer, so their address in memory identifies them.
+//! A path to the value would not work: serde buffers the fields of a `flatten`ed struct and reports their
+//! errors at the outer struct. Strings stay borrowed through that buffer, so their memory address identifies
+//! them.
 
 use std::fmt::Display;
 
@@ -15,7 +16,7 @@ pub(super) enum Error {
     #[error("unknown field or value `{text}`")]
     Unknown {
         text: String,
-        /// The address of the key or string in the document.
+        /// The memory address of the key or string in the document.
         address: usize,
         /// The fields or values that the type knows.
         expected: &'static [&'static str],
@@ -42,8 +43,10 @@ impl de::Error for Error {
     }
 }
 
+/// Deserializer for a JSON value.
 pub(super) struct Node<'de>(pub(super) &'de Value);
 
+/// Deserializer for the key of a JSON object.
 struct Key<'de>(&'de str);
 
 fn entries(
@@ -77,7 +80,7 @@ impl<'de> Deserializer<'de> for Node<'de> {
         visitor.visit_newtype_struct(self)
     }
 
-    // Not through `deserialize_any`, which would compile each struct's visitor for sequences too.
+    // Forwarding to `deserialize_any` would also compile each struct's visitor for sequences.
     fn deserialize_struct<V: Visitor<'de>>(self, _: &str, _: &[&str], visitor: V) -> Result<V::Value, Error> {
         match self.0 {
             Value::Object(fields) => visitor.visit_map(entries(fields)),
@@ -103,7 +106,7 @@ impl<'de> Deserializer<'de> for Node<'de> {
     }
 }
 
-/// JSON writes a map's integer keys as strings.
+/// Implements the given integer methods by parsing the key, because JSON encodes integer map keys as strings.
 macro_rules! deserialize_integer_keys {
     ($($method:ident)*) => {$(
         fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {

@@ -1,11 +1,13 @@
-//! How clients read the responses of later releases.
+//! Lets clients decode responses from newer releases.
 //!
-//! Wire types are strict, because servers read requests and stored records with them, and they cannot gain a field or
-//! a variant for unknown data without breaking programs. So the client is tolerant, and not the type:
+//! Wire types are strict, because servers also use them to read requests and stored records. They cannot gain
+//! a field or variant for unknown data without breaking existing programs. The tolerance is therefore
+//! implemented in the client instead of the types:
 //!
-//! - An unknown field is left out, and an unknown enum value is read as a known one, its stand-in.
-//! - A request that sends back a part of an earlier response gets both back ([`WriteBack`]).
-//! - A program that shows responses can [`observe`] them as they were sent.
+//! - An unknown field is dropped, and an unknown enum value is replaced by a known fallback value.
+//! - When a request sends back part of an earlier response, the dropped fields and replaced values are
+//!   restored ([`WriteBack`]).
+//! - A program that displays responses can [`observe`] them as the server sent them.
 
 mod decode;
 mod deserializer;
@@ -21,7 +23,8 @@ use self::decode::Document;
 use self::write_back::{Reads, matches};
 pub use self::write_back::{WriteBack, restore};
 
-/// The JSON fields that map names to text. Any name is valid in a map, so an entry counts as unknown if it has another type.
+/// The JSON fields that are maps from names to strings. Any key is valid in a map, so an entry counts as
+/// unknown only if its value has another type.
 pub const TEXT_MAPS: [&str; 9] = [
     "env",
     "includes",
@@ -36,11 +39,12 @@ pub const TEXT_MAPS: [&str; 9] = [
 /// The JSON fields that map names to lists.
 pub const LIST_MAPS: [&str; 1] = ["attributes"];
 
-/// What the client of one service needs to know to tolerate later releases.
+/// One service's rules for decoding responses from newer releases.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Tolerance {
-    /// An unknown enum value is read as the first of these words that the enum has, or else as its first variant. List
-    /// a word if the first variant would claim that something is ready, finished or private.
+    /// Preferred replacements for unknown enum values. An unknown value is decoded as the first of these that
+    /// the enum has, or else as the enum's first variant. List a value here if the first variant would
+    /// wrongly claim that something is ready, finished or private.
     pub stand_ins: &'static [&'static str],
     /// The requests that send back a part of a response.
     pub write_backs: &'static [WriteBack],
@@ -51,35 +55,36 @@ pub struct Tolerance {
 pub struct UnknownValue {
     /// The name of the JSON field.
     pub field: String,
-    /// What the server sent.
+    /// The value that the server sent.
     pub value: String,
-    /// What the typed response has in its place.
+    /// The value that replaces it in the typed response.
     pub stand_in: &'static str,
 }
 
-/// A response, before and after it was read.
+/// A response, both as the server sent it and as this version decoded it.
 #[derive(Clone, Debug)]
 pub struct Received {
-    /// What the server sent.
+    /// The JSON that the server sent.
     pub sent: Value,
-    /// The typed response, as JSON again.
+    /// The typed response, serialized back to JSON.
     pub known: Value,
-    /// The values that were replaced by stand-ins.
+    /// The enum values that were replaced by fallbacks.
     pub unknown_values: Vec<UnknownValue>,
 }
 
 static OBSERVER: OnceLock<fn(&Received)> = OnceLock::new();
 
-/// Passes every response that a client of this process reads to `observer`. Only the first call has an effect.
+/// Registers `observer` to be called with every response that a client in this process decodes. Only the
+/// first call has an effect.
 pub fn observe(observer: fn(&Received)) {
     OBSERVER.get_or_init(|| observer);
 }
 
 impl Tolerance {
-    /// Reads JSON that is not the response to a request, such as an event.
+    /// Decodes JSON that is not the response to a request, such as an event.
     ///
     /// # Errors
-    /// When `body` is not JSON, lacks a required field or has a value of another type.
+    /// Fails if `body` is not JSON, lacks a required field or has a value of the wrong type.
     pub fn decode<T: DeserializeOwned + Serialize>(&self, body: &[u8]) -> serde_json::Result<T> {
         self.decode_and_keep(body, None)
     }
@@ -113,7 +118,7 @@ fn parse(body: &[u8]) -> serde_json::Result<Value> {
     serde_json::from_slice(body)
 }
 
-/// The state that a client and its clones share.
+/// Decodes responses and remembers their unknown parts. Shared by a client and its clones.
 #[derive(Default)]
 pub(super) struct Decoder {
     tolerance: Tolerance,
@@ -128,7 +133,7 @@ impl Decoder {
         }
     }
 
-    /// Reads a response. `read_path` is the path of the request, if that was a GET.
+    /// Decodes a response. `read_path` is the path of the request if it was a GET.
     pub(super) fn decode<T: DeserializeOwned + Serialize>(
         &self,
         read_path: Option<&str>,
@@ -144,7 +149,8 @@ impl Decoder {
         }
     }
 
-    /// The body of a request for `path` with the unknown parts of its resource, if there are any.
+    /// Returns the request `body` with the unknown parts from the last read of its resource restored, or
+    /// `None` if there is nothing to restore.
     pub(super) fn complete(&self, method: &str, path: &str, body: &[u8]) -> Option<Vec<u8>> {
         let rules = self.tolerance.write_backs.iter();
         let mut rules = rules.filter(|rule| rule.applies_to(method, path)).peekable();

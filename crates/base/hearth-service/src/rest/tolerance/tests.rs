@@ -1,3 +1,5 @@
+//! Tests of decoding responses from newer releases and writing their unknown parts back.
+
 use std::collections::BTreeMap;
 
 use serde::Deserialize;
@@ -55,7 +57,8 @@ const TOLERANCE: Tolerance = Tolerance {
     write_backs: &[WriteBack::body("/things/{thing}", "/config")],
 };
 
-/// A response in which the word `later` is at every kind of place.
+/// A response from a newer release, with the string `later` as an unknown field, enum value and map key, and
+/// as ordinary text.
 fn later() -> Value {
     json!({
         "name": "later",

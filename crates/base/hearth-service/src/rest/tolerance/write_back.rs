@@ -1,4 +1,4 @@
-//! Keeps unknown fields and values through a read-modify-write.
+//! Preserves unknown fields and values across a read-modify-write.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
@@ -7,16 +7,16 @@ use serde_json::Value;
 
 use super::Received;
 
-/// Maximum number of resources that a client remembers. Above it, the oldest read is dropped.
+/// Maximum number of resources whose last response a client caches. Above it, the oldest entry is evicted.
 const MAX_READS: usize = 4096;
 
-/// A part of a request that has the same type as a part of a GET response, so that callers read it, change it and
-/// send it back.
+/// Describes a part of a request that has the same type as a part of a GET response. Callers typically read
+/// that part, modify it and send it back.
 #[derive(Clone, Copy, Debug)]
 pub struct WriteBack {
     /// The request's path, as in the OpenAPI document.
     pub write_path: &'static str,
-    /// The request's method, if the path has several with different bodies.
+    /// The request's method, if the path has several methods with different bodies.
     pub method: Option<&'static str>,
     /// The JSON pointer to the part in the request.
     pub request_part: &'static str,
@@ -27,7 +27,8 @@ pub struct WriteBack {
 }
 
 impl WriteBack {
-    /// The request at `path` is the part `response_part` of the resource at the same path.
+    /// Creates a rule for a request to `path` whose whole body is the part `response_part` of the resource at
+    /// the same path.
     #[must_use]
     pub const fn body(path: &'static str, response_part: &'static str) -> Self {
         Self {
@@ -39,7 +40,8 @@ impl WriteBack {
         }
     }
 
-    /// The request at `path` and the resource at the same path both have the field at `pointer`.
+    /// Creates a rule for a request to `path` that has the field at `pointer` in common with the resource at
+    /// the same path.
     #[must_use]
     pub const fn field(path: &'static str, pointer: &'static str) -> Self {
         Self {
@@ -48,13 +50,13 @@ impl WriteBack {
         }
     }
 
-    /// The resource is read at another path.
+    /// Sets the path from which the resource is read, if it differs from the request's path.
     #[must_use]
     pub const fn read_at(self, read_path: &'static str) -> Self {
         Self { read_path, ..self }
     }
 
-    /// Applies only to requests with this method.
+    /// Restricts the rule to requests with this method.
     #[must_use]
     pub const fn only(self, method: &'static str) -> Self {
         Self {
@@ -63,13 +65,13 @@ impl WriteBack {
         }
     }
 
-    /// Whether a request is one that this rule describes.
+    /// Returns whether this rule applies to a request.
     #[must_use]
     pub fn applies_to(&self, method: &str, path: &str) -> bool {
         self.method.is_none_or(|only| only == method) && matches(self.write_path, path)
     }
 
-    /// The path of the GET that belongs to a request for `path`.
+    /// Returns the GET path of the resource that a request to `path` modifies.
     fn resource_of(&self, path: &str) -> String {
         let mut given = path.split('/');
         let segments = self.read_path.split('/').map(|segment| {
@@ -84,6 +86,7 @@ fn is_parameter(segment: &str) -> bool {
     segment.starts_with('{')
 }
 
+/// Returns whether `path` matches an OpenAPI path template.
 pub(super) fn matches(template: &str, path: &str) -> bool {
     let mut pairs = template.split('/').zip(path.split('/'));
     template.split('/').count() == path.split('/').count()
@@ -95,7 +98,7 @@ struct Read {
     response: Received,
 }
 
-/// The last GET response of each resource that had unknown parts.
+/// The latest GET response of each resource, if that response had unknown parts.
 #[derive(Default)]
 pub(super) struct Reads(Mutex<VecDeque<Read>>);
 
@@ -115,7 +118,8 @@ impl Reads {
         });
     }
 
-    /// Adds to the `body` of a request for `path` what the caller could not see when it read the resource.
+    /// Adds to the `body` of a request for `path` the unknown parts that were hidden from the caller when it
+    /// read the resource.
     pub(super) fn restore(&self, rule: &WriteBack, path: &str, body: &mut Value) {
         let resource = rule.resource_of(path);
         let reads = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -129,11 +133,12 @@ impl Reads {
     }
 }
 
-/// A three-way merge: `current` began as `known`, which is what this version understood of `sent`. Wherever `current`
-/// is unchanged, it gets back what was sent.
+/// Performs a three-way merge. `sent` is the server's response, `known` is the part of it that this version
+/// understood, and `current` is the caller's modified copy of `known`. Wherever the caller changed nothing,
+/// `current` is reset to `sent`.
 ///
-/// Items of arrays have no identity, so a changed item counts as a new one and gets nothing back. So does an object
-/// with another protocol, such as a replaced health check.
+/// Array items have no identity, so a changed item counts as a new one and nothing is restored in it. The
+/// same applies to an object whose `protocol` changed, such as a replaced health check.
 pub fn restore(current: &mut Value, known: &Value, sent: &Value) {
     match (current, known, sent) {
         (Value::Object(current), Value::Object(known), Value::Object(sent)) => {

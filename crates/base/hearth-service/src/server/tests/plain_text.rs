@@ -1,4 +1,4 @@
-//! Plain text is served only to this machine, and only where it is enabled.
+//! Tests that plain text is served only to loopback clients, and only where it is enabled.
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 

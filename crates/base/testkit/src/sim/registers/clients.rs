@@ -1,4 +1,5 @@
-//! Clients: one operation at a time each, on any member, and what they saw.
+//! Simulated clients. Each runs one operation at a time against a random member, and the results are recorded
+//! as a history.
 
 use std::collections::BTreeSet;
 
@@ -13,10 +14,12 @@ use crate::sim::options::Options;
 use crate::sim::rng::SimRng;
 use crate::sim::world::{MS, World};
 
-/// After this long without an answer a client goes on; the outcome is unknown.
+/// How long a client waits for a reply. After that, the operation's outcome is unknown and the client moves
+/// on.
 const PATIENCE_US: u64 = 3_500 * MS;
-/// Registers used at one time. They change every few seconds, so that an operation with an unknown outcome, which
-/// may take effect for ever after, cannot make later searches long.
+/// Number of registers in use at a time. The set changes every few seconds, because an operation with an
+/// unknown outcome may take effect at any later time and would otherwise slow down the linearizability search
+/// for the rest of the run.
 const KEYS: u64 = 3;
 const KEY_EPOCH_US: u64 = 4_000 * MS;
 
@@ -40,10 +43,11 @@ pub(crate) struct Clients {
     rng: SimRng,
     running: Vec<Option<Running>>,
     next_op: u64,
-    /// The last value that anybody wrote to each key in use, to make exchanges that succeed.
+    /// The last value that any client tried to write to each active key. It is used as the expected value, so
+    /// that compare-and-sets often succeed.
     recent: Vec<u64>,
     pub(crate) records: Vec<Record>,
-    /// Operations of which a client was told that they never happen.
+    /// Operations that were rejected with a guarantee that they will never be applied.
     refused: BTreeSet<u64>,
     pub(crate) successes: u64,
     resting: bool,
@@ -67,17 +71,17 @@ impl Clients {
         self.running.get_mut(client as usize)?.take_if(|r| r.op == op)
     }
 
-    /// No new operations from now on.
+    /// Stops the clients from starting new operations.
     pub(crate) fn rest(&mut self) {
         self.resting = true;
     }
 
-    /// Whether an operation is under way.
+    /// Returns whether any operation is in flight.
     pub(crate) fn busy(&self) -> bool {
         self.running.iter().any(Option::is_some)
     }
 
-    /// Operations still under way when the run ends.
+    /// Records the operations that are still in flight at the end of the run as having an unknown outcome.
     pub(crate) fn finish(&mut self) {
         for client in 0..self.running.len() {
             if let Some(running) = self.running.get_mut(client).and_then(Option::take) {
@@ -86,7 +90,8 @@ impl Clients {
         }
     }
 
-    /// Notes an operation that may or may not have happened; a read that nobody answered says nothing.
+    /// Records an operation that may or may not have taken effect, and returns whether it was recorded. A
+    /// read without a reply is left out, because it constrains nothing.
     fn unknown(&mut self, client: u32, running: Running) -> bool {
         let op = match running.asked {
             Asked::Put(value) => Op::Put(value),
@@ -169,7 +174,7 @@ impl World<'_, Registers> {
         });
     }
 
-    /// Reads the register from a member's state as it is now.
+    /// Completes a read with the register's current value on `node`.
     fn finish_read(&mut self, client: u32, op: u64, node: u64, at: u64) {
         let Some(running) = self.service.clients.take(client, op) else {
             return;
@@ -192,6 +197,7 @@ impl World<'_, Registers> {
         });
     }
 
+    /// Schedules the client's next operation after a short random pause.
     fn think(&mut self, client: u32, at: u64) {
         let pause = self.service.clients.rng.below(60) * MS;
         self.schedule(at + pause, Event::Client { client });
@@ -228,7 +234,7 @@ impl World<'_, Registers> {
         }
     }
 
-    /// The member that was asked is gone, or does not know.
+    /// Handles an operation whose outcome is unknown, because the member stopped or could not determine it.
     pub(crate) fn client_lost(&mut self, client: u32, op: u64) {
         let Some(running) = self.service.clients.take(client, op) else {
             return;
@@ -242,7 +248,7 @@ impl World<'_, Registers> {
         self.client_lost(client, op);
     }
 
-    /// An operation that was refused for good must not be found in the log.
+    /// Checks that no member applied an operation that was definitively rejected.
     pub(crate) fn check_refused(&self) {
         let mut journal = self.journal.lock();
         if let Some(op) = self

@@ -1,39 +1,40 @@
-//! What clients saw, and whether one register each could have answered so.
+//! Checks a history of register operations for linearizability.
 
 use std::time::Duration;
 
 use porcupine_rs::{CheckResult, Model, Operation};
 
-/// Longest search for an order. Past it the verdict is "unknown", which is a failure.
+/// Time limit for the linearizability search of one register. A timeout counts as a failure.
 const CHECK_TIME: Duration = Duration::from_secs(20);
 
 /// One finished or abandoned operation.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Op {
-    /// Written.
+    /// A write, with the value written.
     Put(u64),
-    /// What was read.
+    /// A read, with the value returned.
     Get(Option<u64>),
-    /// Expected, new, whether it was exchanged (`None`: nobody knows).
+    /// A compare-and-set, with the expected value, the new value and whether it succeeded (`None` if
+    /// unknown).
     Cas(u64, u64, Option<bool>),
 }
 
-#[derive(Clone, Debug)]
 /// One operation of one client.
+#[derive(Clone, Debug)]
 pub struct Record {
-    /// Who.
     pub client: u32,
-    /// Which register.
+    /// The register's key.
     pub key: u64,
-    /// What.
     pub op: Op,
-    /// When it began, on any clock.
+    /// The time at which the operation was invoked. Any clock may be used, as long as all records use the
+    /// same one.
     pub called: u64,
-    /// `None`: never returned; it may take effect at any time after the call, or never.
+    /// The time at which the operation returned. If `None`, it may take effect at any time after its call, or
+    /// never.
     pub returned: Option<u64>,
 }
 
-/// A register that begins empty.
+/// The sequential specification of a register, which starts empty.
 #[derive(Clone, Debug)]
 pub(crate) struct Register;
 
@@ -59,7 +60,7 @@ impl Model for Register {
     }
 }
 
-/// Checks every key for itself: registers are independent.
+/// Checks that `records` are linearizable. Registers are independent, so each key is checked separately.
 pub fn check(records: &[Record]) -> Result<(), String> {
     let mut keys: Vec<u64> = records.iter().map(|r| r.key).collect();
     keys.sort_unstable();

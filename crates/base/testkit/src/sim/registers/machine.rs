@@ -1,4 +1,4 @@
-//! The replicated state machine of the registers with put and compare-and-set, on the real kv-engine.
+//! The replicated state machine for the registers, built on the real kv-engine.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -10,33 +10,18 @@ use raft_host::{Committed, MachineError, Payload, SnapshotSink, SnapshotSource, 
 
 use crate::sim::journal::SharedJournal;
 
-/// A command, with the operation's number so that a double can be seen.
+/// A register command. `op` is the operation's unique number, which is used to detect a command that is
+/// applied twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Command {
     /// Sets a register.
-    Put {
-        /// The operation.
-        op: u64,
-        /// The register.
-        key: u64,
-        /// Its new value.
-        value: u64,
-    },
-    /// Sets a register that has a certain value.
-    Cas {
-        /// The operation.
-        op: u64,
-        /// The register.
-        key: u64,
-        /// What it must have.
-        old: u64,
-        /// What it gets.
-        new: u64,
-    },
+    Put { op: u64, key: u64, value: u64 },
+    /// Sets a register to `new` if its value is `old`.
+    Cas { op: u64, key: u64, old: u64, new: u64 },
 }
 
 impl Command {
-    /// As it stands in the log.
+    /// Encodes the command as a log entry payload.
     pub fn encode(self) -> Bytes {
         let mut bytes = BytesMut::new();
         let numbers = match self {
@@ -73,7 +58,7 @@ impl Command {
     }
 }
 
-/// Reads the registers of one member, from outside of its host.
+/// Reads one member's registers directly, bypassing its Raft host.
 #[derive(Clone, Debug)]
 pub(super) struct View {
     engine: Engine,
@@ -98,9 +83,10 @@ pub(crate) struct RegisterMachine {
     registers: Keyspace,
     meta: Keyspace,
     applied: u64,
+    /// Rolling checksum of all applied commands and their results.
     state: u64,
     journal: SharedJournal,
-    /// A planted bug: every so many-th command on this node has no effect.
+    /// Planted bug: commands whose log index is a multiple of this number have no effect on this node.
     lose_every: Option<u64>,
 }
 
@@ -143,10 +129,15 @@ impl RegisterMachine {
                 .and_then(|mut v| v.try_get_u64().ok())
                 .unwrap_or(0))
         };
-        (self.applied, self.state) = (number(APPLIED)?, number(STATE)?);
+        let applied = number(APPLIED)?;
+        let checksum = number(STATE)?;
+        self.applied = applied;
+        self.state = checksum;
         Ok(())
     }
 
+    /// Executes `command` against the stored registers and the batch's `pending` writes, and returns whether
+    /// it took effect.
     fn command(&self, command: Command, pending: &mut BTreeMap<u64, u64>) -> Result<bool, EngineError> {
         let key = match command {
             Command::Put { key, .. } | Command::Cas { key, .. } => key,
@@ -244,7 +235,8 @@ impl StateMachine for RegisterMachine {
             .map_err(|_| "the sink is not of this machine")?;
         sink.import.finish()?;
         self.load()?;
-        // The index of a group's first entry is not applied by anybody.
+        // No state machine applies a group's first entry, so an empty one corresponds to a snapshot at index
+        // 1.
         if self.applied != index && !(self.applied == 0 && index == 1) {
             return Err(format!("the snapshot is of entry {}, not {index}", self.applied).into());
         }
@@ -282,7 +274,7 @@ fn mix(state: u64, numbers: &[u64]) -> u64 {
     })
 }
 
-/// Checksum of all registers of a view, for comparing members.
+/// Returns a checksum of all registers in `view`, for comparing members.
 fn digest(view: &View) -> Result<u64, EngineError> {
     let range = view
         .engine

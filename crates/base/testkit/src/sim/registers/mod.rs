@@ -1,5 +1,5 @@
-//! The simulator's own service: registers with put and compare-and-set, read linearizably. What is simulated with it
-//! is consensus: raft-host, its log, snapshots and membership.
+//! The simulator's built-in service: registers with put, compare-and-set and linearizable reads. It exercises
+//! the consensus layer, which is raft-host with its log, snapshots and membership changes.
 
 mod clients;
 pub mod history;
@@ -16,12 +16,12 @@ use super::service::{Boot, Service, Totals};
 use super::world::{MS, World};
 use super::{Report, Summary};
 
-/// Bugs that are planted to prove that the simulator finds bugs.
+/// A bug that is planted to prove that the simulator detects it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
     /// See [`HostBug::SkippedFsync`].
     SkippedFsync,
-    /// A read takes the local state without asking the leader.
+    /// A read uses the local state without consulting the leader.
     StaleRead,
     /// One member applies some commands without effect.
     LostApply,
@@ -31,12 +31,13 @@ pub enum Bug {
     ReusedReadContext,
     /// See [`HostBug::AckBeforeCommit`].
     AckBeforeCommit,
-    /// See [`HostBug::EndlessLease`]; only where there are leases.
+    /// See [`HostBug::EndlessLease`]. Applies only to backends that use leases.
     EndlessLease,
 }
 
 impl Bug {
-    /// All of them, with the number of seeds within which the simulator must find each.
+    /// The bugs that the built-in backend can exhibit, each with the number of seeds within which the
+    /// simulator must find it.
     pub const ALL: [(Bug, u64); 6] = [
         (Bug::SkippedFsync, 40),
         (Bug::StaleRead, 20),
@@ -46,7 +47,7 @@ impl Bug {
         (Bug::AckBeforeCommit, 40),
     ];
 
-    /// The name on the command line.
+    /// Returns the name used on the command line.
     pub fn name(self) -> &'static str {
         match self {
             Bug::SkippedFsync => "skipped-fsync",
@@ -59,7 +60,7 @@ impl Bug {
         }
     }
 
-    /// The bug called `name`.
+    /// Looks up a bug by its command-line name.
     pub fn named(name: &str) -> Option<Bug> {
         Bug::ALL
             .into_iter()
@@ -67,7 +68,7 @@ impl Bug {
             .find(|bug| bug.name() == name)
     }
 
-    /// What of it lies below the service.
+    /// Returns the corresponding [`HostBug`] if this bug is planted below the service.
     fn host(self) -> Option<HostBug> {
         match self {
             Bug::SkippedFsync => Some(HostBug::SkippedFsync),
@@ -80,36 +81,38 @@ impl Bug {
     }
 }
 
-/// A member's machine, and the view of its registers.
+/// A member's state machine and a reader for its registers.
 pub type Opened = (Box<dyn StateMachine>, Box<dyn Peek>);
 
-/// What keeps the registers of one member: the simulator's own machine, or that of a real service.
+/// The state machine that stores a member's registers: either the built-in one or that of a real service.
 pub trait Backend: std::fmt::Debug {
-    /// Opens a member's machine. Its commands are [`Command`]s, encoded; its answer to one is a byte, 1 when it was carried
-    /// out and 0 for an exchange that was not. It writes what it applies into the journal.
+    /// Opens a member's state machine.
+    ///
+    /// Its commands are encoded [`Command`]s. Its response is one byte: 1 if the command took effect, and 0
+    /// for a compare-and-set that did not. It must record what it applies in the journal.
     fn open(&self, boot: &Boot<'_>) -> Result<Opened, String>;
 
-    /// After how many quiet ticks the group sleeps; `None`: never.
+    /// Number of idle ticks after which the group goes to sleep, or `None` if it never sleeps.
     fn sleep_ticks(&self) -> Option<u64> {
         None
     }
 
-    /// For how many ticks a leader reads without asking; 0: it always asks.
+    /// Duration of a leader's read lease in ticks. With 0, the leader confirms every read with a quorum.
     fn lease_ticks(&self) -> u64 {
         0
     }
 }
 
-/// Looks at a member's registers from outside of its host.
+/// Reads a member's registers directly, bypassing its Raft host.
 pub trait Peek: std::fmt::Debug {
-    /// A register's value.
+    /// Returns the value of a register.
     fn get(&self, key: u64) -> Result<Option<u64>, String>;
 
-    /// Checksum of the whole state.
+    /// Returns a checksum of the whole state.
     fn digest(&self) -> Result<u64, String>;
 }
 
-/// The simulator's own machine.
+/// The simulator's built-in backend.
 #[derive(Debug)]
 struct Own {
     lost_applies: bool,
@@ -132,24 +135,16 @@ pub struct Registers {
     stale_reads: bool,
 }
 
-/// What is scheduled.
+/// A scheduled client event.
 #[derive(Debug)]
 pub enum Event {
-    /// A client does something.
-    Client {
-        /// Which.
-        client: u32,
-    },
-    /// A client has waited long enough.
-    GiveUp {
-        /// Which.
-        client: u32,
-        /// For what.
-        op: u64,
-    },
+    /// A client starts its next operation.
+    Client { client: u32 },
+    /// A client's operation times out.
+    GiveUp { client: u32, op: u64 },
 }
 
-/// An operation that waits for a member.
+/// An operation that is waiting for a member's reply.
 #[derive(Debug)]
 pub struct Ask {
     client: u32,
@@ -240,7 +235,7 @@ pub fn run(seed: u64, members: u64, bug: Option<Bug>) -> std::io::Result<Report>
     run_on(seed, members, bug, Box::new(Own { lost_applies }))
 }
 
-/// Runs one seed on another machine than the simulator's own. ([`Bug::LostApply`] is one of the own machine's.)
+/// Runs one seed on the given backend. [`Bug::LostApply`] is implemented only by the built-in backend.
 pub fn run_on(
     seed: u64,
     members: u64,
@@ -258,7 +253,7 @@ pub fn run_on(
     })
 }
 
-/// Runs the `seeds` in a row from `first` on; see [`super::run_many`].
+/// Runs `seeds` consecutive seeds starting at `first`; see [`super::run_many`].
 pub fn run_many(
     first: u64,
     seeds: u64,
@@ -271,7 +266,7 @@ pub fn run_many(
     super::run_many(first, seeds, jobs, &run, &repeat, progress)
 }
 
-/// Looks for a planted bug in at most `seeds` seeds.
+/// Plants `bug` and returns the first report with a violation among at most `seeds` seeds.
 pub fn find_bug(bug: Bug, first: u64, seeds: u64, members: u64) -> std::io::Result<Option<Report>> {
     super::find(first, seeds, |seed| run(seed, members, Some(bug)))
 }
