@@ -1,4 +1,5 @@
-//! Answers as pictures: question, flags, sections. `=` answer, `@` authority, `+` additional.
+//! Snapshot tests of query responses. Each snapshot shows the response code and flags, then one line per
+//! entry: `?` question, `=` answer, `@` authority, `+` additional.
 
 use std::cell::OnceCell;
 
@@ -106,7 +107,7 @@ fn positive_answers() {
 #[test]
 fn negative_answers() {
     let z = zone("example.", ZONE);
-    // RFC 2308: the SOA's own TTL is 3600, MINIMUM 60.
+    // The negative TTL is the lower of the SOA's TTL (3600) and its MINIMUM (60), per RFC 2308.
     check(
         &z,
         "no.such.example",
@@ -127,7 +128,7 @@ fn negative_answers() {
         @ example 60 SOA ns.example. hostmaster.example. 7 3600 600 86400 60
     "#]],
     );
-    // An empty non-terminal exists.
+    // An empty non-terminal exists, so the response is NODATA rather than NXDOMAIN.
     check(
         &z,
         "ent.example",
@@ -175,7 +176,7 @@ fn aliases() {
         = alias.example 300 CNAME www.example.
     "#]],
     );
-    // RFC 6604: the response code is the one of the chain's last name.
+    // RFC 6604: the response code describes the last name in the chain.
     check(
         &z,
         "gone.example",
@@ -423,7 +424,7 @@ fn edns() {
     .unwrap();
     assert!(show(&bad).starts_with("BADVERS rd"), "{}", show(&bad));
     let plain = reply(&z, &query("www.example", 1, None), Transport::Udp).unwrap();
-    assert_eq!(plain[11], 0, "no OPT unless asked");
+    assert_eq!(plain[11], 0, "a query without OPT gets no OPT");
     let mut options = query(
         "www.example",
         1,
@@ -443,7 +444,7 @@ fn edns() {
     );
 }
 
-/// The list in the notes on hostile input: each packet with the response code it gets, `None` for silence.
+/// Checks the response code for each malformed or unsupported packet. `None` means that no reply is sent.
 #[test]
 fn hostile_packets() {
     let z = zone("example.", ZONE);
@@ -505,7 +506,7 @@ fn hostile_packets() {
             with(&good, good.len() - 1, &[9]),
             Some(1),
         ),
-        ("garbage behind", [&good[..], b"x"].concat(), Some(1)),
+        ("trailing garbage", [&good[..], b"x"].concat(), Some(1)),
         ("NOTIFY", with(&good, 2, &[0x24]), Some(4)),
         ("UPDATE", with(&good, 2, &[0x28]), Some(4)),
         ("class CH", with(&plain, plain.len() - 1, &[3]), Some(5)),
@@ -520,12 +521,13 @@ fn hostile_packets() {
         assert_eq!(
             reply(&z, &good[..end], Transport::Udp).unwrap()[3] & 0xf,
             1,
-            "cut at {end}"
+            "truncated at {end}"
         );
     }
 }
 
-/// A question for addresses, when those of names elsewhere are as given; the name that had to be known.
+/// Sends an address query, with `known` as the resolved addresses of the external ALIAS target. Returns the
+/// formatted reply, and the target that the caller would have to resolve, if any.
 fn ask_alias(
     snapshot: &Snapshot,
     name: &str,
@@ -593,7 +595,7 @@ fn an_alias_has_the_addresses_of_another_name() {
         assert_eq!((reply, wanted), (format!("{head}{shown}"), None), "{name}");
     }
 
-    // Where others have to be asked, the answer follows when they have said it.
+    // An external target must be resolved first. The query fails until its addresses are supplied.
     let (reply, wanted) = ask_alias(&snapshot, "to.example", Rtype::A, None);
     assert!(reply.starts_with("SERVFAIL rd\n"), "{reply}");
     assert_eq!(wanted.as_deref(), Some("lb.test."));
@@ -630,7 +632,8 @@ fn an_alias_has_the_addresses_of_another_name() {
         Some(&Answer::failure().addresses(Rtype::A, 0)),
     );
     assert!(reply.starts_with("SERVFAIL rd\n"), "{reply}");
-    // Whoever only says who knows has not said that there are none.
+    // A referral does not prove that the target has no addresses, so the result is SERVFAIL rather than
+    // NODATA.
     let above = zone(
         "test.",
         "$TTL 40\n@ SOA ns h 1 2 3 4 5\nlb NS ns.lb\nns.lb A 198.51.100.8\n",

@@ -1,5 +1,6 @@
-//! Zone files as other programs write them. Those in `zonefiles/bind` must read as `named-compilezone` reads them; those in
-//! `zonefiles/other` are refused or misread by BIND, and must read as their authors meant them.
+//! Tests with zone files written by other programs. Files in `zonefiles/bind` must parse as they do in
+//! `named-compilezone`. Files in `zonefiles/other` are rejected or misread by BIND, and must parse as their
+//! authors intended.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -54,7 +55,8 @@ fn written(contents: &ZoneContents) -> String {
     ZoneFile::new(apex(), contents.soa.clone().unwrap(), contents.names.clone()).write()
 }
 
-/// Every record in RFC 3597's form, so that BIND, not our parser, says what the bytes mean.
+/// Writes every record in the generic form of RFC 3597, so that BIND rather than our own formatter interprets
+/// the bytes.
 fn generic(contents: &ZoneContents) -> String {
     let mut text = String::new();
     let soa = (apex(), vec![contents.soa.clone().unwrap()]);
@@ -69,6 +71,7 @@ fn generic(contents: &ZoneContents) -> String {
     text
 }
 
+/// Returns the records of `file` as `named-compilezone` prints them.
 fn compiled(file: &Path) -> BTreeSet<String> {
     let output = Command::new("named-compilezone")
         .args(["-i", "none", "-k", "ignore", "-o", "-", "example.com"])
@@ -85,7 +88,7 @@ fn compiled(file: &Path) -> BTreeSet<String> {
     let records = text.lines().filter(|line| !line.starts_with(';')).map(|line| {
         let mut words: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
         words[0].make_ascii_lowercase();
-        // A signature's TTL is that of the RRset that it covers; imports drop signatures.
+        // Ignore the TTL of an RRSIG: it is the TTL of the covered RRset, and imports drop signatures anyway.
         if words[3] == "RRSIG" {
             words.remove(1);
         }
@@ -206,7 +209,7 @@ proptest! {
     })]
 
     #[test]
-    fn data_of_any_type_reads_back_from_a_file(
+    fn rdata_of_any_type_round_trips_through_a_file(
         rtype in prop_oneof![7..=68u16, 99..=109u16, 256..=264u16],
         rdata in vec(prop_oneof![4 => 0..4u8, 1 => any::<u8>()], 0..24),
     ) {

@@ -1,7 +1,9 @@
-//! Everything that strangers send or upload, bent at random for a while: no panic, and memory stays where it was.
+//! Mutation fuzzing of every parser that handles untrusted input. Checks that nothing panics and that memory
+//! use stays bounded.
 //!
-//! `./test --full` takes ten minutes instead of some seconds, `SEED=n` begins like another run. An input of which something new
-//! came is kept and bent further, so that the search gets behind the first checks.
+//! The test runs for a few seconds, or for ten minutes under `./test --full`. Set `SEED=n` to start from the
+//! seed of another run. An input that produces a new outcome joins the corpus and is mutated further, which
+//! lets the search get past the first validation checks.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -9,7 +11,7 @@
     clippy::indexing_slicing,
     unreachable_pub,
     dead_code,
-    reason = "in tests a failure is a panic; the generator of zones has more than is used here"
+    reason = "in tests a failure is a panic; only part of the zone generator is used here"
 )]
 
 use std::{
@@ -35,18 +37,18 @@ use flashdns_core::{
     zonefile::ZoneFile,
 };
 
-/// Seconds for all targets together.
+/// Total run time of all fuzz targets.
 const SECONDS: u64 = 4;
-/// Inputs that are kept for further use.
+/// Maximum number of inputs in a target's corpus.
 const MAX_KEPT: usize = 4096;
-/// Longest input.
 const MAX_INPUT: usize = 16_384;
-/// Memory that a target may leave behind: what is kept, and what the allocator holds back.
+/// Maximum growth of resident memory per target. It allows for the corpus and for memory that the allocator
+/// retains.
 const MAX_GROWTH: usize = 128 << 20;
 const ZONE: &str = "o.";
 const NOW_S: u64 = 1_800_000_000;
 
-/// Says what the input was when the test ends in the middle of it.
+/// Guard that prints the target's name and the current input if the test panics.
 struct Told<'i>(&'static str, &'i [u8]);
 
 impl Drop for Told<'_> {
@@ -58,13 +60,12 @@ impl Drop for Told<'_> {
     }
 }
 
-/// Resident memory of this process, in bytes.
 fn resident() -> usize {
     let text = std::fs::read_to_string("/proc/self/statm").unwrap();
     text.split(' ').nth(1).unwrap().parse::<usize>().unwrap() * 4096
 }
 
-/// Changes an input in up to eight places.
+/// Applies up to eight random mutations to `input`. Some of them splice in bytes from `other`.
 fn bend(random: &mut Random, input: &mut Vec<u8>, other: &[u8]) {
     const TELLING: [u8; 10] = [0, 1, 12, 0x29, 0x3f, 0x40, 0x7f, 0x80, 0xc0, 0xff];
     for _ in 0..=random.below(8) {
@@ -91,7 +92,8 @@ fn bend(random: &mut Random, input: &mut Vec<u8>, other: &[u8]) {
     input.truncate(MAX_INPUT);
 }
 
-/// Bends inputs until the time is up. What a run returns says what came of it, roughly.
+/// Fuzzes one target until its share of the run time is used up. `run` returns a coarse hash of the outcome,
+/// which takes the place of coverage feedback.
 fn search(name: &'static str, random: &mut Random, mut kept: Vec<Vec<u8>>, run: impl Fn(&[u8]) -> u64) {
     let seconds = test_env::size(SECONDS, 600);
     let end = Instant::now() + Duration::from_secs(seconds) / 6;
@@ -128,7 +130,7 @@ fn outcome(of: impl Hash) -> u64 {
     hasher.finish()
 }
 
-/// What tells replies apart: flags and counts, and the length roughly.
+/// Classifies a reply by its flags, section counts and approximate length.
 fn kind_of(reply: &[u8]) -> (Option<&[u8]>, usize) {
     (reply.get(2..12), reply.len() / 64)
 }
@@ -147,7 +149,7 @@ struct World {
 fn world(random: &mut Random) -> World {
     let text = zone_text(random, ZONE);
     let mut queries: Vec<Vec<u8>> = (0..64).map(|id| question(random, ZONE, id).2).collect();
-    // With a cookie: an option of 8 bytes behind an OPT of none.
+    // Add a query with an 8-byte cookie option, by extending its empty OPT record.
     let mut with_cookie = query(
         "a.o",
         1,
@@ -200,7 +202,7 @@ fn check_answer(snapshot: &Snapshot, packet: &[u8]) -> u64 {
                 assert_eq!((&out[..2], out[2] & 0x80), (&packet[..2], 0x80));
                 show(&out);
                 seen.push(outcome(kind_of(&out)));
-                // What we send must not confuse us either.
+                // Our own replies must not make `freshness` panic either.
                 let _ = freshness(&out);
             }
         }
@@ -225,7 +227,7 @@ fn check_update(snapshot: &Snapshot, message: &[u8]) -> u64 {
     }
 }
 
-/// Updates by hand: a zone, a prerequisite of each kind, a change of each kind.
+/// Returns seed UPDATE messages that cover each kind of prerequisite and each kind of change.
 fn updates() -> Vec<Vec<u8>> {
     let record = |owner: &str, rtype: u16, class: u16, ttl: u32, data: &[u8]| {
         let mut record = query(owner, rtype, None).split_off(12);
@@ -280,7 +282,8 @@ fn check_signature(message: &[u8]) -> u64 {
     }
 }
 
-/// A primary's messages: how the zone came, and how the reply to a question about a name elsewhere did.
+/// Parses `message` as a reply from another server: as a zone transfer from a primary, and as an upstream's
+/// answer to a forwarded query.
 fn check_reply(zone: &DnsName, asked: &Asked, snapshot: &Snapshot, message: &[u8]) -> u64 {
     let mut seen = vec![outcome(incoming::serial_of(zone, [1, 2], message).is_ok())];
     for wanted in [Query::Whole, Query::Changes(7)] {
@@ -297,7 +300,8 @@ fn check_reply(zone: &DnsName, asked: &Asked, snapshot: &Snapshot, message: &[u8
         let mut out = Vec::new();
         answer.write(&query("a.o", 1, None), 5, Transport::Udp, None, &mut out);
         assert!(out.len() <= 512);
-        // What an upstream says stands in the records' data, good or bad: it is the frame around them that must be right.
+        // Record data from an upstream is passed through even if it is invalid. Only the message framing must
+        // be valid.
         let whole = Message::from_octets(&out[..]).unwrap();
         let (_, answers, authority, additional) = whole.sections().unwrap();
         for mut section in [answers, authority, additional] {
@@ -312,12 +316,12 @@ fn check_reply(zone: &DnsName, asked: &Asked, snapshot: &Snapshot, message: &[u8
     outcome((seen, incoming::notified(message).is_some()))
 }
 
-/// What is accepted must come out as it went in.
+/// Checks that any zone file that parses also round-trips.
 fn check_text(text: &[u8]) -> u64 {
     let text = String::from_utf8_lossy(text);
     let origin: DnsName = ZONE.parse().unwrap();
     match ZoneFile::read(&text, &origin) {
-        // The place differs with each input; what is wrong there does not.
+        // Hash the reason without the position, which differs for almost every input.
         Err(error) => outcome(
             error
                 .to_string()

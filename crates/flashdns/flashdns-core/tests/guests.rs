@@ -1,4 +1,4 @@
-//! What guests see, and that they see nothing of other tenants.
+//! Tests of split-horizon answers for guest VMs, and of the isolation between tenants.
 
 use std::sync::Arc;
 
@@ -33,7 +33,7 @@ spy5.a MX 5 web.e
 x.y.a TXT \"deep\"
 ";
 const REVERSE: &str = "$TTL 60\n@ SOA ns.h.i. h.h.i. 1 2 3 4 5\n@ NS ns.h.i.\n* PTR nobody.h.i.\n";
-/// What the other tenants have.
+/// Records that belong to other tenants.
 const OTHERS: &str = "\
 s.b TXT \"secret\"
 d.e.b TXT \"secret\"
@@ -59,7 +59,7 @@ fn host(address: &str, network: u16) -> Option<Host> {
     })
 }
 
-/// Signs with a sum: nobody checks it here.
+/// A fake signer that returns a checksum. These tests do not validate signatures.
 #[derive(Debug)]
 struct Sum;
 
@@ -87,7 +87,7 @@ fn sign(catalog: &mut Catalog, zone: &str) {
     catalog.set_signing(&name(zone), Some(signed.unwrap()));
 }
 
-/// Two tenants `a` and `b`, or as it is when there is only `a`.
+/// Builds the zones of tenant `a`, with the records and hosts of the other tenants if `has_others` is set.
 fn world(has_others: bool, is_signed: bool) -> Snapshot {
     let mut catalog = Catalog::new();
     let others = if has_others { OTHERS } else { "" };
@@ -132,7 +132,8 @@ fn ask(snapshot: &Snapshot, query: &[u8], guest: Option<&Guest>, transport: Tran
     out
 }
 
-/// The answers to a question: of nobody's guest, of one in the common network, and of one in network 7.
+/// Returns the answers that three clients get: a non-guest, a guest in the shared network, and a guest in
+/// private network 7.
 fn three(snapshot: &Snapshot, text: &str, rtype: u16) -> [String; 3] {
     let query = common::query(text, rtype, None);
     [None, Some(guest(0)), Some(guest(7))].map(|guest| {
@@ -155,7 +156,7 @@ fn each_sees_what_is_for_him() {
         ("web.a.h.i", 1, ["10.0.1.5"; 3]),
         ("web.b.h.i", 1, ["10.0.1.6", "NOERROR", "NOERROR"]),
         ("s.b.h.i", 16, ["\"secret\"", "\"star\"", "\"star\""]),
-        // The same name, answered differently inside its network, with what stands beside it.
+        // Inside its private network the name has a different address, but its other records are unchanged.
         ("db.a.h.i", 1, ["203.0.113.5", "203.0.113.5", "10.9.0.5"]),
         ("db.a.h.i", 16, ["\"beside\""; 3]),
         ("far.a.h.i", 1, ["NXDOMAIN", "NXDOMAIN", "172.16.0.5"]),
@@ -166,7 +167,7 @@ fn each_sees_what_is_for_him() {
             12,
             ["web.b.h.i.", "nobody.h.i.", "nobody.h.i."],
         ),
-        // The reverse names of a network of its own, also where no zone is.
+        // Reverse names in a private network resolve for its guests, even if no reverse zone covers them.
         (
             "5.0.9.10.in-addr.arpa",
             12,
@@ -177,7 +178,8 @@ fn each_sees_what_is_for_him() {
             12,
             ["REFUSED", "REFUSED", "far.a.h.i."],
         ),
-        // A common alias shows what it leads to; a tenant's own does not.
+        // An ALIAS in the shared part of the zone may resolve to another tenant's host. A tenant's own CNAME
+        // may not.
         ("common.h.i", 1, ["10.0.1.6"; 3]),
         (
             "spy1.a.h.i",
@@ -189,7 +191,7 @@ fn each_sees_what_is_for_him() {
     }
 }
 
-/// Questions of guests are answered to the last bit as if there were no other tenant.
+/// Replies to a guest are byte for byte the same as if no other tenant existed.
 #[test]
 fn nothing_of_other_tenants_shows() {
     const LABELS: [&str; 24] = [
@@ -264,6 +266,6 @@ fn nothing_of_other_tenants_shows() {
         }
     }
     println!("{count} questions, {answered} with answers");
-    // Who is no guest sees the difference.
+    // Sanity check: enough queries had answers, and a non-guest client does see the other tenants.
     assert!(answered * 20 > count && hidden > 0, "{answered} {hidden}");
 }

@@ -1,4 +1,5 @@
-//! Messages that are more than a question: signatures, transfers, updates; and whatever else somebody may send.
+//! Tests of TSIG signatures, zone transfers, dynamic updates and forwarding, with both valid and malformed
+//! messages.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -6,7 +7,7 @@ use crate::common;
 use crate::common::{load, query, show};
 use flashdns_core::{
     Catalog, CopyRows, DnsName, Host, RrSet, Rtype, Snapshot, Transport, answer,
-    forward::{Answer, Asked as Forwarded, Cache, NoAnswer},
+    forward::{Answer, Asked as ForwardedQuery, Cache, NoAnswer},
     incoming::{self, Incoming, IncomingError, Query, ZoneCopy},
     journal::{Journal, Step},
     primary::Primaries,
@@ -29,7 +30,7 @@ fn key(algorithm: Algorithm) -> Arc<Key> {
     Arc::new(Key::new(name("k.example"), algorithm, b"a secret of some length"))
 }
 
-/// A query for changes since a serial.
+/// Builds an IXFR query for the changes since `serial`.
 fn ixfr(serial: u32) -> Vec<u8> {
     let mut message = query(ZONE, 251, None);
     message[9] = 1;
@@ -147,9 +148,9 @@ fn sets_of(choice: u8) -> Vec<RrSet> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// The changes, applied to the old zone as RFC 1995 says, give the new zone.
+    /// Applying an IXFR to the old zone as RFC 1995 describes yields the new zone.
     #[test]
-    fn changes_lead_from_one_whole_zone_to_the_other(
+    fn ixfr_transforms_the_old_zone_into_the_new_one(
         edits in vec((0..12_u8, any::<u8>()), 1..40),
         from in 0..40_usize,
         limit in prop_oneof![Just(200), Just(65_535)],
@@ -203,10 +204,10 @@ proptest! {
             }
             if deleting {
                 let at = state.iter().position(|known| known == line);
-                prop_assert!(at.is_some(), "{} is not there to be deleted", line);
+                prop_assert!(at.is_some(), "deleted record {} does not exist", line);
                 state.remove(at.unwrap());
             } else {
-                prop_assert!(!state.contains(line), "{} is there already", line);
+                prop_assert!(!state.contains(line), "added record {} already exists", line);
                 state.push(line.clone());
             }
         }
@@ -249,20 +250,20 @@ fn signatures_are_good_once_whole_and_in_time() {
                 Refusal::BadKey
             );
         }
-        // No bit of it may change but those of the id, which relays change.
+        // Flipping any bit must invalidate the signature, except in the message ID, which forwarders rewrite.
         for bit in 16..signed.len() * 8 {
             let mut changed = signed.clone();
             changed[bit / 8] ^= 1 << (bit % 8);
-            // A signature that names another key is looked up under that name.
+            // If the key name changed, the server would look up a different key.
             if let Ok(Some(request)) = tsig::find(&changed) {
                 let good =
                     request.key() == key.name() && matches!(request.verify(Some(&key), 1_000_000), Ok(Ok(_)));
-                // Letters' case in names does not count.
+                // Names are compared case-insensitively.
                 let is_case = changed.eq_ignore_ascii_case(&signed);
                 assert!(!good || is_case, "bit {bit} of {algorithm:?}");
             }
         }
-        // Ordinary answers leave the room, and replies differ in signature by what came before.
+        // Identical replies get different signatures, because each MAC covers the previous one.
         let mut catalog = Catalog::new();
         load(&mut catalog, ZONE, TEXT);
         let mut reply = Vec::new();
@@ -289,7 +290,7 @@ fn signatures_are_good_once_whole_and_in_time() {
     }
 }
 
-/// An update message of these records: prerequisites and changes.
+/// Builds an UPDATE message from encoded prerequisite and change records.
 fn update(prerequisites: &[&[u8]], changes: &[&[u8]]) -> Vec<u8> {
     let mut message = vec![0xbe, 0xef, 0x28, 0, 0, 1];
     for records in [prerequisites, changes] {
@@ -301,7 +302,7 @@ fn update(prerequisites: &[&[u8]], changes: &[&[u8]]) -> Vec<u8> {
     message
 }
 
-/// A record below the zone's name: type, class, time to live, data.
+/// Encodes a record for `label` in the zone, or for the apex if `label` is empty.
 fn record(label: &str, rtype: u16, class: u16, ttl_s: u32, data: &[u8]) -> Vec<u8> {
     let mut record = Vec::new();
     if !label.is_empty() {
@@ -392,16 +393,16 @@ fn changes_apply_as_rfc_2136_has_them() {
     assert_eq!(
         apply(&[alias(5, b"\x01a\0")]),
         [(1, 62, 2)],
-        "no alias beside others"
+        "a CNAME is not added next to other records"
     );
     assert_eq!(
         apply(&[record("x", 6, 1, 5, b"\0\0aaaabbbbccccddddeeee")]),
         [(1, 62, 2)],
-        "no SOA"
+        "an SOA is not added below the apex"
     );
     assert_eq!(apply(&[record("x", 1, 254, 0, &[192, 0, 2, 1])]), [(1, 62, 1)]);
     assert_eq!(apply(&[record("x", 1, 254, 0, &[192, 0, 2, 9])]), [(1, 62, 1)]);
-    // Names in data are decompressed and compare without regard to case.
+    // Names in record data are decompressed and compared case-insensitively.
     assert_eq!(
         apply(&[record("x", 15, 1, 5, b"\0\x0a\x04Mail\xc0\x0c")]),
         [(1, 62, 1), (15, 5, 1)]
@@ -414,16 +415,20 @@ fn changes_apply_as_rfc_2136_has_them() {
         apply(&[record("x", 255, 255, 0, &[]), alias(5, b"\x01a\0")]),
         [(5, 5, 1)]
     );
-    assert_eq!(apply(&[a(1, 60)]), [(5, 5, 1)], "nothing beside an alias");
+    assert_eq!(
+        apply(&[a(1, 60)]),
+        [(5, 5, 1)],
+        "no record is added next to a CNAME"
+    );
     assert_eq!(
         apply(&[alias(7, b"\x01b\0")]),
         [(5, 7, 1)],
-        "an alias takes the other's place"
+        "a CNAME replaces the existing CNAME"
     );
     assert_eq!(apply(&[record("x", 5, 255, 0, &[])]), []);
 }
 
-/// Messages to bend: each is well-formed.
+/// Returns well-formed messages for the tests to mutate. The one at index 3 is signed.
 fn sound() -> Vec<Vec<u8>> {
     let mut signed = update(
         &[&record("x", 255, 254, 0, &[])],
@@ -497,14 +502,15 @@ fn a_signature_covers_every_bit_but_the_id_and_the_case_of_its_own_names() {
     }
 }
 
-/// Everything that a message from outside goes through.
+/// Passes `message` through every parser that handles incoming requests, and checks that no forged signature
+/// verifies.
 fn swallow(message: &[u8], snapshot: &Snapshot) {
     let key = key(Algorithm::Sha256);
     let mut out = Vec::new();
     if let Ok(Some(request)) = tsig::find(message) {
         let verdict = request.verify(Some(&key), 1000);
         let is_good = matches!(verdict, Ok(Ok(_))) && request.key() == key.name();
-        assert!(!is_good || is_authentic(message), "forged");
+        assert!(!is_good || is_authentic(message), "a forged message verified");
         tsig::refuse(message, &request, Some(&key), Refusal::BadTime, 9, &mut out);
     }
     let _ = tsig::may_be_signed(message);
@@ -531,7 +537,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
     #[test]
-    fn any_bytes_are_read_or_refused(
+    fn arbitrary_bytes_never_panic(
         message in vec(any::<u8>(), 0..200),
         which in 0..5_usize,
         flips in vec((any::<u16>(), any::<u8>()), 0..6),
@@ -570,7 +576,7 @@ fn sound_messages_cut_anywhere_and_names_that_point_in_circles() {
         circles.extend([0, 1, 0, 1, 0, 0, 0, 0, 0, 0]);
     }
     assert_eq!(Update::read(&circles), Err(rcode::FORMERR));
-    // A chain of pointers, each to the one before, is followed a bounded number of times.
+    // The parser follows only a bounded number of chained compression pointers.
     circles.truncate(start);
     circles[8..10].copy_from_slice(&[0, 1]);
     for step in 0..200_u16 {
@@ -584,7 +590,7 @@ fn sound_messages_cut_anywhere_and_names_that_point_in_circles() {
     swallow(&circles, &snapshot);
 }
 
-/// One message of our own, signed.
+/// Returns a signed AXFR query and its signer.
 fn signed_query(key: &Arc<Key>) -> (Vec<u8>, Signer) {
     let mut message = incoming::query(&name(ZONE), [7, 7], Query::Whole);
     let mut signer = Signer::request(key.clone());
@@ -626,7 +632,7 @@ fn replies_are_good_in_their_order_and_covered_at_the_end() {
         assert!(told.contains(&outcome), "{told:?}");
     }
     assert_eq!(Replies::to(&asked).check(&first, 2_000), Err(ReplyError::Time));
-    // Some in between may go without, and are covered by the next.
+    // Intermediate messages may be unsigned, but the next signature must cover them. `second` does not.
     let mut replies = Replies::to(&asked);
     replies.check(&first, 1_000).unwrap();
     replies.check(&plain, 1_000).unwrap();
@@ -641,7 +647,7 @@ fn replies_are_good_in_their_order_and_covered_at_the_end() {
     );
 }
 
-/// Reads a transfer of our own back.
+/// Runs an outgoing transfer of `from` and feeds its messages to a receiver, which is returned.
 fn read_back(
     from: &Snapshot,
     asked: Query,
@@ -678,7 +684,7 @@ fn whole_zone(snapshot: &Snapshot) -> BTreeMap<DnsName, Vec<RrSet>> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
-    /// A copy that gets a zone whole, and then changes, is the zone.
+    /// After an AXFR followed by an IXFR, the secondary's copy equals the primary's zone.
     #[test]
     fn a_copy_follows_its_primary(
         edits in vec((0..12_u8, any::<u8>()), 1..40),
@@ -688,7 +694,8 @@ proptest! {
         let mut catalog = Catalog::new();
         load(&mut catalog, ZONE, TEXT);
         catalog.note_changes(true);
-        let (mut journal, mut serial) = (Journal::default(), 100);
+        let mut journal = Journal::default();
+        let mut serial = 100;
         journal.restart(Some(100));
         let mut copy = SecondaryTree::empty(&name(ZONE));
         let mut have = 0;
@@ -712,13 +719,13 @@ proptest! {
             prop_assert!(!changes.is_whole);
             let downstream = copy.clone();
             copy = copy.apply(&changes);
-            // The changes go onward, but only from a serial that the copy has had.
+            // The secondary can serve the changes downstream, but only from a serial that it has had itself.
             prop_assert!(copy.steps_since(have + 1).is_none());
             let onward = read_back(copy.tree(), Query::Changes(have), copy.steps_since(have), limit).unwrap();
             let onward = onward.changes(downstream.tree()).unwrap().unwrap();
             prop_assert!(!onward.is_whole);
             prop_assert_eq!(whole_zone(downstream.apply(&onward).tree()), whole_zone(&now));
-            // The same changes again do not fit, unless they are to nothing but the serial.
+            // Applying the same changes twice fails, unless they change only the serial.
             let again = read_back(&now, Query::Changes(have), steps, limit).unwrap();
             let again = again.changes(copy.tree());
             prop_assert!(matches!(again, Err(IncomingError::Diverged) | Ok(Some(_))));
@@ -734,11 +741,11 @@ proptest! {
     }
 
     #[test]
-    fn no_transfer_that_comes_in_makes_it_panic(messages in vec(vec(any::<u8>(), 0..80), 1..4), whole: bool) {
+    fn malformed_incoming_transfers_never_panic(messages in vec(vec(any::<u8>(), 0..80), 1..4), whole: bool) {
         let asked = if whole { Query::Whole } else { Query::Changes(5) };
         let mut incoming = Incoming::new(name(ZONE), [7, 7], asked);
         for rest in messages {
-            // Header and question are right, so that the records are looked at.
+            // Use a valid header and question, so that the parser reaches the records.
             let mut message = incoming::query(&name(ZONE), [7, 7], Query::Whole);
             message[2] = 0x84;
             message[7] = 2;
@@ -805,14 +812,15 @@ fn a_copy_is_answered_from_with_its_own_serial_and_without_vms() {
     assert!(ask(&empty, zone, 6).starts_with("REFUSED"));
 }
 
-/// What an authoritative server says to a question that is passed on to it.
-fn forwarded(snapshot: &Snapshot, query: &[u8]) -> (Forwarded, Result<Answer, NoAnswer>) {
-    let asked = Forwarded::read(query).unwrap();
+/// Forwards `query` to an authoritative server and parses the reply. Also checks that the reply is rejected
+/// for another ID or name.
+fn forwarded(snapshot: &Snapshot, query: &[u8]) -> (ForwardedQuery, Result<Answer, NoAnswer>) {
+    let asked = ForwardedQuery::read(query).unwrap();
     let mut reply = Vec::new();
     answer(snapshot, &asked.query([3, 4]), Transport::Udp, &mut reply);
     let read = Answer::read(&asked, [3, 4], &reply);
     for (id, other) in [([3, 5], "ns.example"), ([3, 4], "ns2.example")] {
-        let asked = Forwarded::read(&query_for(other, 1)).unwrap();
+        let asked = ForwardedQuery::read(&query_for(other, 1)).unwrap();
         assert_eq!(Answer::read(&asked, id, &reply), Err(NoAnswer::Foreign));
     }
     (asked, read)
@@ -845,29 +853,29 @@ fn answers_of_others_age_and_are_written_for_each_client() {
         written(&answer, &plain, 20),
         "NOERROR rd ra\n? C.example A\n= C.example 40 CNAME ns.example.\n= ns.example 40 A 192.0.2.1\n"
     );
-    // Kept for the shortest of its times, and as nothing else.
+    // The answer is cached for its lowest TTL, and only for the same question.
     let mut cache = Cache::new(1 << 16);
     let answer = Arc::new(answer);
     cache.keep(asked.clone(), answer.clone(), 1_000);
     assert_eq!(cache.find(&asked, 1_059), Some((answer, 59)));
     assert_eq!(cache.find(&asked, 1_060), None);
     assert_eq!(
-        cache.find(&Forwarded::read(&query_for("c.example", 28)).unwrap(), 1_000),
+        cache.find(&ForwardedQuery::read(&query_for("c.example", 28)).unwrap(), 1_000),
         None
     );
 
-    // What there is not is kept by the SOA's last number.
+    // A negative answer is cached for the SOA's MINIMUM.
     let (asked, none) = forwarded(&snapshot, &query_for("none.example", 1));
     let none = Arc::new(none.unwrap());
     assert!(written(&none, &query_for("none.example", 1), 1).starts_with("NXDOMAIN rd ra"));
     cache.keep(asked.clone(), none, 1_000);
     assert!(cache.find(&asked, 1_003).is_some() && cache.find(&asked, 1_004).is_none());
 
-    // Who wants no recursion, and what is no question, is not passed on.
+    // Queries without the RD flag, transfers and messages without a question are not forwarded.
     let mut alone = plain.clone();
     alone[2] = 0;
     for query in [alone, query(ZONE, 252, None), ixfr(3), vec![0; 12]] {
-        assert_eq!(Forwarded::read(&query), None);
+        assert_eq!(ForwardedQuery::read(&query), None);
     }
 }
 
@@ -876,7 +884,7 @@ fn a_cache_keeps_what_is_asked_for_and_its_size() {
     let snapshot = common::zone(ZONE, TEXT);
     let (_, answer) = forwarded(&snapshot, &query_for("ns.example", 1));
     let answer = Arc::new(answer.unwrap());
-    let asked = |number: u32| Forwarded::read(&query_for(&format!("n{number}.example"), 1)).unwrap();
+    let asked = |number: u32| ForwardedQuery::read(&query_for(&format!("n{number}.example"), 1)).unwrap();
     let mut cache = Cache::new(1 << 16);
     for number in 0..5_000 {
         cache.keep(asked(number), answer.clone(), 0);

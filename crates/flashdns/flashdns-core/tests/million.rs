@@ -1,15 +1,15 @@
-//! What a large zone costs. `./test --full` measures the aim (250 MiB; under a CPU-second when optimised);
-//! otherwise a tenth is loaded, and only memory and shape are held to a limit: time is printed.
+//! Measures the memory and load time of a large zone. The target for a million names is 250 MiB and, in an
+//! optimised build, less than one CPU-second. `./test --full` loads a million names, and other runs load a
+//! tenth of that. Memory is asserted; time is only printed.
 
 use std::time::Instant;
 
 use crate::common::{ask, load};
 use flashdns_core::{Catalog, DnsName, RrSet, Rtype};
 
-/// 250 MiB for a million records.
+/// The memory budget: 250 MiB for a million names.
 const BYTES_PER_NAME: usize = 262;
 
-/// Resident memory of this process, in bytes.
 fn resident() -> usize {
     let text = std::fs::read_to_string("/proc/self/statm").unwrap();
     let pages: usize = text.split(' ').nth(1).unwrap().parse().unwrap();
@@ -28,7 +28,7 @@ fn memory_of_a_large_zone_and_of_its_edits() {
     let before = resident();
     let start = Instant::now();
     for n in 0..names {
-        // The label as it is and not through a parser: what loading costs is to be seen.
+        // Build the wire format directly, so that text parsing is not part of the measurement.
         let wire = [&b"\x0chost"[..], format!("{n:08}").as_bytes(), b"\x07example\0"].concat();
         let set = RrSet::new(Rtype::A, 300, vec![n.to_be_bytes().into()]).unwrap();
         catalog.set_records(&DnsName::from_wire(&wire).unwrap(), vec![set]);
@@ -39,10 +39,10 @@ fn memory_of_a_large_zone_and_of_its_edits() {
     let counted = published.bytes();
     println!("{names} names: {loaded:?}, {grown} bytes resident, {counted} bytes counted");
     let limit = BYTES_PER_NAME * usize::try_from(names).unwrap() / 2;
-    assert!(counted < limit, "half of the aim is {limit}");
-    assert!(grown < limit * 2, "the aim is {}", limit * 2);
+    assert!(counted < limit, "half of the budget is {limit}");
+    assert!(grown < limit * 2, "the budget is {}", limit * 2);
 
-    // Edits of a published snapshot: each copies one shard of 1024 and leaves what was published alone.
+    // Each edit after a snapshot copies one of the 1024 shards and leaves the published snapshot unchanged.
     let start = Instant::now();
     const EDITS: u32 = 1000;
     for n in 0..EDITS {

@@ -1,4 +1,4 @@
-//! Properties over random zones, packets and edits.
+//! Property tests with random packets, record data and zone edits.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +22,8 @@ big 60 TXT \"0123456789012345678901234567890123456789012345678901234567890123456
 
 static SNAPSHOT: std::sync::LazyLock<Snapshot> = std::sync::LazyLock::new(|| zone("o.", ZONE));
 
-/// Whatever comes, the reply is a whole message within its limit that repeats the id, or nothing.
+/// Checks that `packet` gets either no reply, or a well-formed reply that fits the transport's limit and
+/// echoes the ID.
 fn check(snapshot: &Snapshot, packet: &[u8]) {
     let mut out = Vec::new();
     for (transport, most) in [(Transport::Udp, 1232), (Transport::Tcp, 65_535)] {
@@ -75,7 +76,7 @@ proptest! {
     }
 
     #[test]
-    fn data_texts_never_panic_and_read_back(rtype in prop::sample::select(vec![1u16, 2, 5, 12, 15, 16, 28, 33, 257, 65280]), data in "\\PC{0,60}|[ -~\\t\\\\\"();#0-9a-f.]{0,60}") {
+    fn rdata_text_round_trips_without_panicking(rtype in prop::sample::select(vec![1u16, 2, 5, 12, 15, 16, 28, 33, 257, 65280]), data in "\\PC{0,60}|[ -~\\t\\\\\"();#0-9a-f.]{0,60}") {
         let rtype = Rtype(rtype);
         if let Ok(wire) = text::parse_rdata(rtype, &data) {
             let shown = text::show_rdata(rtype, &wire);
@@ -84,7 +85,7 @@ proptest! {
     }
 
     #[test]
-    fn any_data_can_be_shown(rtype in prop::sample::select(vec![1u16, 2, 6, 15, 16, 28, 33, 257, 65280]), data in vec(any::<u8>(), 0..64)) {
+    fn any_rdata_can_be_formatted(rtype in prop::sample::select(vec![1u16, 2, 6, 15, 16, 28, 33, 257, 65280]), data in vec(any::<u8>(), 0..64)) {
         let rtype = Rtype(rtype);
         let shown = text::show_rdata(rtype, &data);
         if RrSet::new(rtype, 0, vec![data.clone().into()]).is_ok() && rtype != Rtype::SOA {
@@ -119,8 +120,8 @@ const NAMES: [&str; 8] = ["a.o", "b.a.o", "c.b.a.o", "d.o", "e.d.o", "o", "x.y.z
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(test_env::size(50, 300)))]
 
-    /// Edits in any order lead to the same answers as building the last state afresh, and a snapshot taken
-    /// before an edit never changes.
+    /// Any sequence of edits gives the same answers as building the final state from scratch, and a snapshot
+    /// taken before an edit never changes.
     #[test]
     fn edits_equal_a_fresh_build(edits in vec(edit(), 0..40)) {
         let mut catalog = base();
@@ -171,6 +172,7 @@ fn apply(catalog: &mut Catalog, edit: &Edit) {
     }
 }
 
+/// Returns the formatted replies to a fixed set of queries, for comparing snapshots.
 fn picture(snapshot: &Snapshot) -> String {
     let mut shown = String::new();
     for name in NAMES
@@ -185,7 +187,7 @@ fn picture(snapshot: &Snapshot) -> String {
     shown
 }
 
-/// NXDOMAIN in a large zone costs what it costs in a small one: no path may look at all names.
+/// An NXDOMAIN response takes as long in a large zone as in a small one: no code path may scan all names.
 #[test]
 fn names_that_do_not_exist_cost_the_same_in_large_zones() {
     let cost = |names: u32| {
@@ -215,6 +217,6 @@ fn names_that_do_not_exist_cost_the_same_in_large_zones() {
     let small = cost(100);
     let large = cost(100_000);
     println!("2000 queries: {small:?} of 100 names, {large:?} of 100000");
-    // A scan would cost a thousand times as much; caches and a busy machine cost some.
+    // A scan would be a thousand times slower. The factor of 8 allows for cache misses and a busy machine.
     assert!(large < small * 8, "{small:?} against {large:?}");
 }

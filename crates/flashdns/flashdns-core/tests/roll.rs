@@ -1,4 +1,5 @@
-//! The lives of keys against every validator there can be: one that holds what it learnt as long as it may.
+//! Simulates DNSSEC key rollovers and checks them against the worst-case validator, which caches every record
+//! for as long as it may.
 use std::collections::BTreeSet;
 
 use flashdns_core::dnssec::{
@@ -6,10 +7,10 @@ use flashdns_core::dnssec::{
     roll::{Key, Keys, Leaving, Phase, Role, RollError, Step, Timing},
 };
 
-/// Time between looks at the keys.
+/// Simulated time between two observations of the zone.
 const TICK_S: u64 = 3600;
 
-/// What one look at zone and parent shows.
+/// The state of the zone and of the parent's DS set at one tick. Keys are identified by their tags.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Sight {
     keys: BTreeSet<u16>,
@@ -27,7 +28,7 @@ struct World {
     signed: bool,
     timing: Timing,
     seen: Vec<Sight>,
-    /// Keys from this tag on have another algorithm.
+    /// Keys with this tag or a higher one use the new algorithm.
     first_new_tag: u16,
 }
 
@@ -84,7 +85,7 @@ impl World {
         }
     }
 
-    /// The operator does what CDS says: the parent's DS is another one, and that is noted.
+    /// Acts as the operator: sets the parent's DS to what the CDS records request, and confirms the change.
     fn follow(&mut self) {
         let wanted = self.keys.wanted().unwrap();
         self.ds = wanted.iter().copied().collect();
@@ -99,9 +100,10 @@ impl World {
         keys.map(|key| key.phase).collect()
     }
 
-    /// Every moment, with everything that may be held of the DS, the keys and the data: `Err` names one that is bogus.
+    /// Checks, for every tick, each combination of DS set, DNSKEY set and data signatures that a validator
+    /// could have cached. Returns an error that describes the first bogus combination.
     fn judge(&self, ds_ttl_s: u64, lag_s: u64) -> Result<(), String> {
-        // What was seen, with the first and last look that showed it.
+        // Runs of identical observations, each with its first and last tick.
         let mut runs: Vec<(usize, usize, &Sight)> = Vec::new();
         for (at, sight) in self.seen.iter().enumerate() {
             match runs.last_mut() {
@@ -118,14 +120,14 @@ impl World {
         };
         for at in 0..self.seen.len() {
             let bogus = |what: &str| Err(format!("at {}: {what}", at as u64 * TICK_S));
-            // The parent is not one of the servers that lag.
+            // `lag_s` applies only to the zone's own servers, not to the parent.
             for parent in held(at, ds_ttl_s).filter(|parent| !parent.ds.is_empty()) {
                 for keys in held(at, u64::from(KEY_TTL_S) + lag_s) {
                     if !keys.signed {
-                        return bogus("no keys, and a DS");
+                        return bogus("the parent has a DS but the zone is unsigned");
                     }
                     if keys.key_signers.is_disjoint(&parent.ds) {
-                        return bogus("no key of the DS");
+                        return bogus("no key matches the DS");
                     }
                     // RFC 4035, 2.2: each algorithm of the DNSKEY set signs everything.
                     let algorithms = |tags: &BTreeSet<u16>| {
@@ -137,7 +139,7 @@ impl World {
                     if is_short(&keys.key_signers)
                         || held(at, VALIDITY_S + lag_s).any(|data| is_short(&data.data_signers))
                     {
-                        return bogus("a signature by a key that is not there");
+                        return bogus("an algorithm has no signature by a published key");
                     }
                 }
             }
@@ -146,7 +148,7 @@ impl World {
     }
 }
 
-/// A whole life: first keys, the ZSK followed twice, the KSK twice, and the end.
+/// Simulates a full lifecycle: initial keys, two ZSK rollovers, two KSK rollovers, and the removal of DNSSEC.
 fn life(timing: Timing) -> World {
     let mut world = World::new(timing);
     let early = world.keys.ds_seen(1, world.now_s, &timing);
@@ -163,7 +165,7 @@ fn life(timing: Timing) -> World {
         assert_eq!(world.keys.may_roll(Role::Ksk), Err(RollError::Running));
         world.run(u64::from(KEY_TTL_S) + timing.spread_s + TICK_S);
         assert_eq!(world.phases(Role::Ksk), [Phase::Active, Phase::Ready]);
-        // However long the parent takes.
+        // The old KSK stays active however long the parent takes to update the DS.
         world.run(20 * 86_400);
         assert_eq!(world.phases(Role::Ksk), [Phase::Active, Phase::Ready]);
         world.follow();
@@ -172,7 +174,7 @@ fn life(timing: Timing) -> World {
     }
     assert!(
         world.next_tag >= 7,
-        "the ZSK was followed twice: {}",
+        "expected two ZSK rollovers; next tag: {}",
         world.next_tag
     );
     world.keys.leave().unwrap();
@@ -238,7 +240,7 @@ fn algorithm_rollover(timing: Timing, is_combined_key: bool) -> World {
     world.run(86_400);
     world.first_new_tag = 3;
     world.next_tag = 5;
-    // The look at this moment is over; the next one is the first to see it.
+    // The current tick has already been observed, so the rollover starts at the next one.
     world.keys.roll_algorithm(3, 4, world.now_s + TICK_S).unwrap();
     assert_eq!(world.keys.may_roll(Role::Zsk), Err(RollError::Algorithm));
     let Err(RollError::Early { ready_s, .. }) = world.keys.ds_seen(3, world.now_s, &timing) else {
@@ -274,7 +276,7 @@ fn an_algorithm_rollover_is_never_bogus() {
     }
 }
 
-/// The active KSK 1 and ZSK 2, and a further key 3.
+/// Returns the active KSK 1 and ZSK 2, plus key 3 with the given role and phase.
 fn with_third_key(role: Role, phase: Phase) -> Keys {
     let mut keys = Keys::first(1, 2, 0);
     keys.keys[0].phase = Phase::Active;

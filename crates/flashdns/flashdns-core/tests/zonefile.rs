@@ -1,4 +1,4 @@
-//! Zone files: what is read, what is refused and where, and that what is written reads back.
+//! Tests of zone file parsing, error positions, and round trips through the writer.
 
 use crate::common::ask;
 use expect_test::{Expect, expect};
@@ -12,7 +12,7 @@ fn read(text: &str) -> Result<ZoneFile, String> {
     assert_eq!(
         again,
         zone,
-        "what is written reads back as another zone:\n{}",
+        "the written zone does not round-trip:\n{}",
         zone.write()
     );
     Ok(zone)
@@ -205,7 +205,7 @@ fn a_file_is_served() {
     .assert_eq(&ask(&catalog.snapshot(1), "W.old.example", Rtype::TXT));
 }
 
-/// A word of zone text: mostly what belongs there.
+/// Generates a token of zone text, usually a valid one.
 fn word() -> impl Strategy<Value = String> {
     let known = vec![
         "@",
@@ -260,17 +260,17 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(test_env::size(750, 3000)))]
 
     #[test]
-    fn any_text_is_read_or_refused(words in vec(word(), 0..40)) {
+    fn arbitrary_text_never_panics(words in vec(word(), 0..40)) {
         let _ = read(&format!("{SOA}{}", words.join(" ")));
     }
 
     #[test]
-    fn any_bytes_are_read_or_refused(bytes in vec(any::<u8>(), 0..200)) {
+    fn arbitrary_bytes_never_panic(bytes in vec(any::<u8>(), 0..200)) {
         let _ = read(&String::from_utf8_lossy(&bytes));
     }
 }
 
-/// Hostile files of the research notes: each is refused or read in the time its length explains.
+/// Pathological files are rejected or parsed in time proportional to their length.
 #[test]
 fn hostile_files() {
     let long = "x".repeat(1 << 20);

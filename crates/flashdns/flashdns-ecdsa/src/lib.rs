@@ -1,7 +1,7 @@
-//! Deterministic ECDSA (RFC 6979), which `aws-lc-rs` lacks. It is a crate of its own so that the generic curve arithmetic is
-//! optimised in every build profile.
+//! Deterministic ECDSA (RFC 6979), which `aws-lc-rs` lacks. This is a separate crate so that the generic
+//! curve arithmetic is optimised in every build profile.
 //!
-//! It does not know DNS, or how keys are stored.
+//! It does not know about DNS or about how keys are stored.
 //!
 //! Entry points: [`SigningKey`].
 //!
@@ -21,7 +21,8 @@ enum Curve {
 }
 
 impl SigningKey {
-    /// The key with this big-endian scalar, whose length selects the curve. `None`: it is invalid.
+    /// Creates a key from a big-endian scalar, whose length selects the curve. Returns `None` if the scalar
+    /// is invalid.
     #[must_use]
     pub fn from_scalar(scalar: &[u8]) -> Option<Self> {
         Some(Self(match scalar.len() {
@@ -31,7 +32,7 @@ impl SigningKey {
         }))
     }
 
-    /// The signature as `r` and `s` of fixed width (RFC 6605, 4).
+    /// Signs `data`. Returns `r` and `s` concatenated, each of fixed width (RFC 6605, 4).
     #[must_use]
     pub fn sign(&self, data: &[u8]) -> Option<Vec<u8>> {
         Some(match &self.0 {

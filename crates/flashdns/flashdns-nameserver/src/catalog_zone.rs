@@ -5,10 +5,11 @@ use flashdns_core::{DnsName, RrSet, Rtype};
 
 use crate::zones::ZoneError;
 
-/// The name server of a catalog, which nobody is meant to query.
+/// The NS target of a catalog zone. It is deliberately unresolvable, because catalogs are not meant to be
+/// queried.
 pub const NAMESERVER: &str = "invalid";
 
-/// The record with the schema's version.
+/// Returns the owner and TXT record that state the catalog's schema version.
 pub fn version(catalog: &DnsName) -> Result<(DnsName, RrSet), ZoneError> {
     const VERSION: &[u8] = b"\x012";
     Ok((
@@ -17,7 +18,8 @@ pub fn version(catalog: &DnsName) -> Result<(DnsName, RrSet), ZoneError> {
     ))
 }
 
-/// The record that lists a zone. Its label depends on the zone's name alone, so no zone is ever listed twice.
+/// Returns the owner and PTR record that list a member zone. The label depends only on the zone's name, so a
+/// zone is never listed twice.
 pub fn member(catalog: &DnsName, zone: &DnsName) -> Result<(DnsName, RrSet), ZoneError> {
     let label = hex::encode(&digest(&SHA256, zone.wire()).as_ref()[..16]);
     Ok((
@@ -26,7 +28,8 @@ pub fn member(catalog: &DnsName, zone: &DnsName) -> Result<(DnsName, RrSet), Zon
     ))
 }
 
-/// Whether a name in a catalog is that of its version or of a member. Properties, such as a member's group, are neither.
+/// Returns whether `name` is the catalog's version record or a member record. Properties, such as a member's
+/// group, are neither.
 pub fn is_generated(catalog: &DnsName, name: &DnsName) -> bool {
     let labels: Vec<&[u8]> = name.labels().collect();
     let relative = &labels[..labels.len().saturating_sub(catalog.labels().count())];

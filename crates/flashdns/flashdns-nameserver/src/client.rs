@@ -1,4 +1,5 @@
-//! Who asks, and how much of what all share one may take.
+//! Identifies the client behind a DNS message, including clients relayed by an agent or a proxy, and limits
+//! concurrency per client.
 
 use std::{
     collections::HashMap,
@@ -11,10 +12,11 @@ use plasmavmc_dns::relay::{HeaderError, Origin, read_proxied};
 
 use crate::network::Network;
 
-/// Label of the zone of guests whose project is not known: no project can have that name.
+/// Project label for guests whose project is unknown. It is not a valid project name, so it matches no
+/// tenant's records.
 const NOBODY: &str = "-";
 
-/// How questions come; the numbers are dnstap's.
+/// The protocol over which a query arrived. The discriminants are dnstap's `SocketProtocol` values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocol {
     Udp = 1,
@@ -32,15 +34,15 @@ impl Protocol {
     }
 }
 
-/// Who asks.
+/// The sender of a DNS query.
 #[derive(Clone, Debug)]
 pub struct Client {
-    /// Where its messages come from.
+    /// The source address of the socket or datagram.
     pub(crate) peer: SocketAddr,
-    /// What it is known by. A guest, whose messages come from its node, has an address of its own here, which is in no network
-    /// that anybody else is in.
+    /// The address that identifies the client. A guest's messages come from its node, so a guest gets a
+    /// synthetic address outside every real network.
     pub address: IpAddr,
-    /// What a guest sees.
+    /// Set if the client is a guest VM. Determines which records it sees.
     pub(crate) guest: Option<Guest>,
     pub protocol: Protocol,
 }
@@ -55,8 +57,11 @@ impl Client {
         }
     }
 
-    /// The client that a PROXY header at the start of `bytes` names, and the header's length. Only this machine's agents may name a
-    /// guest, and only `proxies` any other client.
+    /// Parses a PROXY header at the start of `bytes`. Returns the client that it names and the header's
+    /// length, or `None` if there is no header or the peer is not trusted to send one.
+    ///
+    /// Only an agent on this host (a loopback peer) may name a guest, and only `proxies` may name other
+    /// clients. Otherwise any client could pose as a guest and read another tenant's records.
     pub(crate) fn behind_header(
         &self,
         bytes: &[u8],
@@ -86,15 +91,15 @@ impl Client {
         }
     }
 
-    /// The guest for whom a node asks.
+    /// Converts the client into the guest whose query an agent has relayed.
     fn relayed(self, domain: &DnsName, origin: &Origin) -> Self {
         let [a, b, c, d] = origin.guest.ip().octets();
         let [high, low] = [[a, b], [c, d]].map(u16::from_be_bytes);
         let project = origin.project.as_ref().map_or(NOBODY, |name| name.as_str());
-        // A project whose zone's name would be too long for DNS has none.
+        // A project has no zone if the zone's name would be too long for DNS.
         let zone = domain.child(project).or_else(|_| domain.child(NOBODY));
         Self {
-            // Of the prefix that leads nowhere (RFC 6666).
+            // A synthetic address in the discard-only prefix `100::/64` (RFC 6666).
             address: Ipv6Addr::new(0x100, 0, 0, 0, 0, origin.network, high, low).into(),
             guest: Some(Guest {
                 zone: zone.unwrap_or_else(|_| domain.clone()),
@@ -104,7 +109,8 @@ impl Client {
         }
     }
 
-    /// Who sent a datagram, and the message in it. `None`: what is said of the sender cannot be read.
+    /// Returns the sender of a datagram and the DNS message in it, or `None` if its PROXY header is
+    /// malformed.
     pub(crate) fn of_datagram<'q>(
         peer: SocketAddr,
         datagram: &'q [u8],
@@ -112,6 +118,7 @@ impl Client {
         proxies: &[Network],
     ) -> Option<(Self, &'q [u8])> {
         let client = Self::new(peer, Protocol::Udp);
+        // A PROXY version 2 header starts with a carriage return.
         if datagram.first() != Some(&b'\r') {
             return Some((client, datagram));
         }
@@ -123,14 +130,14 @@ impl Client {
     }
 }
 
-/// Places of which each address may take some.
+/// Limits the number of concurrent connections or queries per client address.
 #[derive(Debug)]
 pub(crate) struct Places {
     limit: usize,
     taken: Mutex<HashMap<IpAddr, usize>>,
 }
 
-/// A taken place; dropping it frees it.
+/// A permit from a [`Places`]. Dropping it releases the permit.
 #[derive(Debug)]
 pub(crate) struct Place {
     places: Arc<Places>,
@@ -149,7 +156,7 @@ impl Places {
         self.taken.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes a place; `None`: the address has all that it may have.
+    /// Acquires a permit. Returns `None` if the address has reached the limit.
     pub(crate) fn take(self: &Arc<Self>, address: IpAddr) -> Option<Place> {
         let mut taken = self.lock();
         let count = taken.entry(address).or_insert(0);
@@ -165,7 +172,7 @@ impl Places {
 }
 
 impl Place {
-    /// One of another address instead.
+    /// Exchanges this permit for one of `address`. The old permit is released even if that fails.
     pub(crate) fn passed_to(self, address: IpAddr) -> Option<Self> {
         self.places.take(address)
     }
@@ -211,7 +218,7 @@ mod tests {
         assert!(client.guest.is_none() && message.len() == datagram.len());
         assert!(read("127.0.0.1:9", &datagram[..length - 1]).is_none());
 
-        // A trusted proxy names other clients, but no guest.
+        // A trusted proxy may name other clients, but not guests.
         let peer = "10.77.0.5:9".parse().unwrap();
         let proxies = ["10.77.0.0/24".parse().unwrap()];
         let (client, _) = Client::of_datagram(peer, &datagram, &domain, &proxies).unwrap();

@@ -1,4 +1,4 @@
-//! The clock that signatures and keys of zones go by.
+//! The clock used for DNSSEC signatures and key rollovers.
 
 use std::sync::{
     Arc,
@@ -8,30 +8,31 @@ use std::sync::{
 use hearth_service::clock::now_s;
 use tokio::sync::watch;
 
-/// The system's clock, set apart from it by some seconds; clones are the same clock.
+/// The system clock plus an adjustable offset in seconds. Clones share the offset.
 #[derive(Clone, Debug, Default)]
 pub struct Clock(Arc<(AtomicI64, watch::Sender<()>)>);
 
 impl Clock {
-    /// Sets it ahead of the system's clock, or behind it, and wakes whoever waits for a time to come.
+    /// Sets the offset from the system clock, which may be negative, and wakes the tasks that wait for a
+    /// deadline.
     pub fn set_ahead(&self, seconds: i64) {
         let (ahead, moved) = &*self.0;
         ahead.store(seconds, Relaxed);
         moved.send_replace(());
     }
 
-    /// Seconds since 1970.
+    /// Returns the current Unix time in seconds.
     #[must_use]
     pub fn now_s(&self) -> u64 {
         self.at(now_s())
     }
 
-    /// What it shows at a time of the system's clock.
+    /// Converts a system time to this clock's time.
     pub(crate) fn at(&self, system_s: u64) -> u64 {
         system_s.saturating_add_signed(self.0.0.load(Relaxed))
     }
 
-    /// Changes whenever the clock is set.
+    /// Returns a receiver that is notified whenever the offset is set.
     pub fn moves(&self) -> watch::Receiver<()> {
         self.0.1.subscribe()
     }

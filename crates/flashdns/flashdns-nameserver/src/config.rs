@@ -1,4 +1,4 @@
-//! `flashdns.toml`.
+//! The `flashdns.toml` configuration file and its validation.
 
 use std::{
     collections::BTreeSet,
@@ -33,7 +33,8 @@ pub struct Config {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct FlashDnsConfig {
-    /// Addresses that serve DNS over UDP and TCP. For all of the host's, list `0.0.0.0:53` and `[::]:53`.
+    /// Addresses that serve DNS over UDP and TCP. To use all addresses of the host, list `0.0.0.0:53` and
+    /// `[::]:53`.
     pub listen_dns: Vec<SocketAddr>,
     /// Addresses that serve DNS over TLS (RFC 7858, usually port 853).
     #[serde(default)]
@@ -41,11 +42,13 @@ pub struct FlashDnsConfig {
     /// Addresses that answer DNS over HTTPS (DoH, RFC 8484) at `/dns-query`.
     #[serde(default)]
     pub listen_doh: Vec<SocketAddr>,
-    /// Addresses at which to serve the public: DNS on port 53, beside `listen_dns`. With `tls_certificate`, also DNS over TLS on
-    /// port 853 and over HTTPS on port 443, unless `listen_dot` or `listen_doh` is set.
+    /// Public addresses that serve DNS on port 53, in addition to `listen_dns`. With `tls_certificate`, they
+    /// also serve DNS over TLS on port 853 and over HTTPS on port 443, unless `listen_dot` or `listen_doh` is
+    /// set.
     #[serde(default)]
     pub public_addresses: Vec<IpAddr>,
-    /// Your own certificate chain (PEM) for DNS over TLS and HTTPS, read again when it is renewed. Default: that of `[tls]`.
+    /// Your own certificate chain (PEM) for DNS over TLS and HTTPS, reloaded when it is renewed. Default: the
+    /// certificate in `[tls]`.
     #[serde(default)]
     pub tls_certificate: Option<PathBuf>,
     /// Private key (PEM) of `tls_certificate`. Default: the key in that file.
@@ -75,8 +78,9 @@ pub struct FlashDnsConfig {
     /// created.
     #[serde(default)]
     pub seal_key_file: Option<PathBuf>,
-    /// Whether creating a TSIG key takes an API key or a token for the audience `hearth-dns-keys`. Turn it on so that a
-    /// stolen access token cannot be turned into a lasting key. The CLI of release 2da93797 then cannot create keys.
+    /// Whether creating a TSIG key requires an API key or a token for the audience `hearth-dns-keys`. Turn it
+    /// on so that a stolen access token cannot be turned into a permanent key. The CLI of release 2da93797
+    /// then cannot create keys.
     #[serde(default)]
     pub keys_need_credentials_token: bool,
     /// Unix socket of a dnstap receiver. Default: no query logging.
@@ -222,7 +226,7 @@ pub struct TransfersConfig {
     #[serde(default)]
     pub notify_nameservers: bool,
     /// Whether `catalog_zone`, `notify` and `notify_nameservers` cover the approved and shared primary zones of all projects,
-    /// beside the built-in zones. The same on every server.
+    /// in addition to the built-in zones. The same on every server.
     #[serde(default)]
     pub include_primary_zones: bool,
     /// Source addresses of NOTIFY messages and of queries to primaries. Default: `public_addresses` or those of `listen_dns`,
@@ -231,52 +235,45 @@ pub struct TransfersConfig {
     pub source_addresses: Vec<IpAddr>,
 }
 
-/// A value of the `[flashdns]` table that cannot be used.
+/// An invalid value in the `[flashdns]` table.
 #[derive(Debug, thiserror::Error)]
 pub enum SettingsError {
-    /// No address to answer on.
     #[error("`listen_dns` is empty; name at least one address, for example \"127.0.0.1:5300\"")]
     NoListener,
-    /// A public address that is not one address.
     #[error("`public_addresses` has the wildcard address {0}; list the addresses that clients use")]
     Wildcard(IpAddr),
-    /// Half of a pair.
     #[error("`tls_key` is set without `tls_certificate`")]
     KeyWithoutCertificate,
-    /// The domain is not a name, or the root.
+    /// `domain` is not a valid name, or is the root.
     #[error("`domain` `{domain}` is not a domain name")]
     Domain {
-        /// As it was given.
         domain: String,
-        /// What is wrong with it, unless it is the root.
+        /// The parse error, or `None` if the name is the root.
         source: Option<NameError>,
     },
-    /// An upstream is no address, or its zone no name.
     #[error("`{0}` in `forward` is neither an address such as 192.0.2.1:53 nor a zone name")]
     Upstream(String),
-    /// The catalog zone's name is none, or within another zone.
     #[error("`catalog_zone` `{0}` is invalid or overlaps another zone; use a name such as `catalog.invalid`")]
     Catalog(String),
-    /// A network that may transfer, or that is not limited, is none.
     #[error("invalid `allow_networks`, `exempt_networks` or `forward.networks`")]
     Transfers(#[from] NetworkTextError),
-    /// A network without a reverse zone.
+    /// A network in `reverse_networks` is malformed or has no reverse zone.
     #[error("invalid `reverse_networks`")]
     Network(#[from] NetworkError),
 }
 
-/// The zones that a server makes by itself.
+/// The built-in zones that the server generates from its configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Zones {
     /// The internal zone.
     pub domain: DnsName,
-    /// Reverse zones, each once.
+    /// Reverse zones, without duplicates.
     pub reverse: Vec<DnsName>,
     /// Addresses of `ns.domain`.
     pub servers: Vec<IpAddr>,
-    /// The zone that lists the others.
+    /// The catalog zone that lists the other zones.
     pub catalog: Option<DnsName>,
-    /// It lists approved primary zones too.
+    /// Whether the catalog also lists approved primary zones.
     pub includes_primaries: bool,
 }
 
@@ -287,7 +284,8 @@ impl TransfersConfig {
 }
 
 impl FlashDnsConfig {
-    /// Where to serve plain DNS, DNS over TLS, and DNS over HTTPS.
+    /// Returns the listen addresses for plain DNS, DNS over TLS and DNS over HTTPS, in that order. Addresses
+    /// that a wildcard listener already covers are omitted.
     pub fn listeners(&self) -> [Vec<SocketAddr>; 3] {
         let public = |port| {
             self.public_addresses
@@ -319,7 +317,8 @@ impl FlashDnsConfig {
         })
     }
 
-    /// UDP threads per address. A server that only resolves for its node's guests leaves the cores to them.
+    /// Returns the number of UDP threads per address. A server that only resolves for its node's guests uses
+    /// few threads, leaving the cores to the VMs.
     pub fn udp_threads_on(&self, cores: usize) -> usize {
         match self.udp_threads {
             0 if self.public_addresses.is_empty() && !self.forward.networks.is_empty() => cores.min(2),
@@ -328,10 +327,7 @@ impl FlashDnsConfig {
         }
     }
 
-    /// The zones this configuration asks for.
-    ///
-    /// # Errors
-    /// [`SettingsError`] names the value that cannot be used.
+    /// Validates the configuration and returns the built-in zones that it defines.
     pub fn zones(&self) -> Result<Zones, SettingsError> {
         if self.listen_dns.is_empty() {
             return Err(SettingsError::NoListener);

@@ -31,6 +31,7 @@ use crate::{
 /// Everything needed to answer a DNS message.
 #[derive(Debug)]
 pub struct ServerContext {
+    /// The current snapshot, from which all queries are answered.
     pub published: Arc<ArcSwap<Snapshot>>,
     pub metrics: Metrics,
     pub notifies: NotifyQueues,
@@ -41,13 +42,13 @@ pub struct ServerContext {
     pub rotates_addresses: bool,
     /// TSIG keys.
     pub keys: Arc<ArcSwap<Keyring>>,
-    /// Decides what they grant. Set once the API runs.
+    /// Decides what a TSIG key is authorized to do. Set once the API has started.
     pub authorizer: OnceLock<Authorizer>,
     /// DNS cookie secrets.
     pub cookies: SharedSecrets,
     /// Response rate limits for UDP.
     pub response_rate: Option<RateLimiter>,
-    /// Proxies that may name their clients.
+    /// Networks of proxies that may name their clients with the PROXY protocol.
     pub proxy_networks: Vec<Network>,
     /// Recent changes, for IXFR.
     pub journal: Arc<Mutex<Journal>>,
@@ -64,9 +65,10 @@ pub struct ServerContext {
     pub updates: mpsc::Sender<UpdateJob>,
     /// Limits concurrent outbound transfers.
     pub transfers: Semaphore,
-    /// The same for primary zones, whose owners choose the clients. Slow ones must not hold up the cluster's zones.
+    /// A separate limit for transfers of projects' primary zones. Their owners choose the clients, and slow
+    /// clients must not block transfers of the built-in zones.
     pub primary_transfers: Semaphore,
-    /// Limits the transfers that sign at once.
+    /// Limits concurrent transfers that sign records.
     pub signing_transfers: Semaphore,
     /// The clock for DNSSEC signatures.
     pub clock: Clock,

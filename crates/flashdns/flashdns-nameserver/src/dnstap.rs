@@ -1,9 +1,10 @@
-//! What is asked and answered, told to whoever listens on a Unix socket: dnstap (<https://dnstap.info>) in Frame Streams.
+//! Logs queries and responses to a receiver on a Unix socket, as dnstap (<https://dnstap.info>) over Frame
+//! Streams.
 //!
 //! ```text
-//!   every listener ── note ──> queue ── run ── READY, ACCEPT, START ── frame, frame, ... ──> `dnstap -u SOCKET -w FILE`
+//!   every listener ── log ──> queue ── run ── READY, ACCEPT, START ── frame, frame, ... ──> `dnstap -u SOCKET -w FILE`
 //! ```
-//! Nobody waits for the listener: what it does not take in time is dropped, and counted.
+//! Logging never blocks a query. If the receiver is too slow, messages are dropped and counted.
 
 use std::{
     io,
@@ -25,25 +26,24 @@ use tokio::{
 
 use crate::client::{Client, Protocol};
 
-/// Messages that wait to be told.
+/// Maximum number of queued messages.
 const QUEUE: usize = 8192;
-/// Bytes of them: over TCP a reply may be 64 KiB long.
+/// Maximum total size of the queued messages. A count alone is not enough, because a TCP reply can be 64 KiB.
 const MAX_HELD: usize = 16 << 20;
-/// Messages of one write.
+/// Maximum number of messages per write.
 const BATCH: usize = 256;
-/// Longest wait for the listener's part of the beginning, and for its taking of a batch.
+/// Timeout for the handshake and for writing one batch.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// Between two attempts to find a listener.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Frame Streams: control frames, and their one field.
+// Frame Streams control frame types.
 const READY: u32 = 4;
 const ACCEPT: u32 = 1;
 const START: u32 = 2;
 const STOP: u32 = 3;
+/// The type of the only control frame field, and its value for dnstap.
 const CONTENT_TYPE: u32 = 1;
 const CONTENT: &[u8] = b"protobuf:dnstap.Dnstap";
-/// Longest control frame.
 const MAX_CONTROL: u32 = 512;
 
 /// `dnstap.Dnstap` of dnstap.proto.
@@ -55,7 +55,7 @@ struct Dnstap {
     version: Option<Vec<u8>>,
     #[prost(message, optional, tag = "14")]
     message: Option<Message>,
-    /// 1: there is a message.
+    /// Always 1 (`MESSAGE`).
     #[prost(int32, optional, tag = "15")]
     kind: Option<i32>,
 }
@@ -87,17 +87,17 @@ struct Message {
     reply: Option<Vec<u8>>,
 }
 
-/// One message, and whose question it is about.
+/// A DNS message waiting to be logged, with the client that it came from or went to.
 #[derive(Debug)]
 struct Seen {
     at: Duration,
     address: IpAddr,
     port: u16,
     protocol: Protocol,
-    /// The client asks as of a resolver, not of a zone's server.
+    /// The client uses this server as a resolver rather than as an authoritative server.
     is_resolved: bool,
     message: Vec<u8>,
-    /// Its part of [`MAX_HELD`].
+    /// Counts the message against [`MAX_HELD`] until the entry is dropped.
     _room: OwnedSemaphorePermit,
 }
 
@@ -109,7 +109,7 @@ impl Seen {
             IpAddr::V6(address) => (2, address.octets().to_vec()),
         };
         let mut message = Message {
-            // AUTH_QUERY, AUTH_RESPONSE, CLIENT_QUERY, CLIENT_RESPONSE.
+            // AUTH_QUERY = 1, AUTH_RESPONSE = 2, CLIENT_QUERY = 5, CLIENT_RESPONSE = 6.
             kind: Some(1 + i32::from(is_reply) + if self.is_resolved { 4 } else { 0 }),
             family: Some(family),
             protocol: Some(self.protocol as i32),
@@ -142,7 +142,7 @@ impl Seen {
     }
 }
 
-/// Where messages are noted.
+/// The sending side of the dnstap queue, shared by all listeners.
 #[derive(Debug)]
 pub struct Tap {
     seen: mpsc::Sender<Seen>,
@@ -150,7 +150,7 @@ pub struct Tap {
     dropped: Counter,
 }
 
-/// The other end of a [`Tap`].
+/// The receiving side of a [`Tap`], which writes the queued messages to the socket.
 #[derive(Debug)]
 pub struct Told {
     socket: PathBuf,
@@ -159,7 +159,7 @@ pub struct Told {
 }
 
 impl Tap {
-    /// `identity` is what the server is called in each message.
+    /// `identity` is the server name that is included in every dnstap message.
     pub fn new(socket: PathBuf, identity: String, dropped: Counter) -> (Self, Told) {
         let (sender, seen) = mpsc::channel(QUEUE);
         let told = Told {
@@ -177,6 +177,7 @@ impl Tap {
         )
     }
 
+    /// Queues a message for logging, or drops it if the queue is full.
     pub fn note(&self, client: &Client, message: &[u8], is_resolved: bool) {
         let bytes = u32::try_from(message.len()).unwrap_or(u32::MAX);
         let room = self.room.clone().try_acquire_many_owned(bytes);
@@ -196,7 +197,7 @@ impl Tap {
     }
 }
 
-/// Tells what was noted until the stop.
+/// Writes queued messages to the receiver until shutdown, reconnecting after errors.
 #[hearth_service::boxed]
 pub async fn run(mut told: Told, tasks: Tasks) -> Result<(), TaskError> {
     let mut is_told = false;
@@ -224,7 +225,7 @@ fn control(kind: u32, has_content: bool) -> Vec<u8> {
         body.extend(length(CONTENT));
         body.extend(CONTENT);
     }
-    // An escape of four zeros tells it from a frame of data.
+    // Four zero bytes distinguish a control frame from a data frame.
     [&[0; 4][..], &length(&body), &body].concat()
 }
 
@@ -232,6 +233,7 @@ fn length(bytes: &[u8]) -> [u8; 4] {
     u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_be_bytes()
 }
 
+/// Connects to the receiver and performs the Frame Streams handshake.
 async fn begin(socket: &Path) -> io::Result<UnixStream> {
     let mut stream = UnixStream::connect(socket).await?;
     stream.write_all(&control(READY, true)).await?;
@@ -251,7 +253,8 @@ async fn begin(socket: &Path) -> io::Result<UnixStream> {
 }
 
 impl Told {
-    /// Tells one listener all there is; `Ok` at the stop.
+    /// Connects and writes messages until an I/O error occurs. At shutdown, flushes the queue and returns
+    /// `Ok`.
     async fn tell(&mut self, tasks: &Tasks) -> io::Result<()> {
         let begun = tokio::select! {
             () = tasks.stopping() => return Ok(()),
@@ -301,7 +304,7 @@ mod tests {
         let held = std::iter::from_fn(|| told.seen.try_recv().ok()).count();
         assert_eq!(held, MAX_HELD / 60_000);
         assert_eq!(tap.dropped.get(), 1000 - u64::try_from(held).unwrap());
-        // What was taken leaves its room.
+        // Draining the queue releases the byte budget.
         note(1);
         assert!(told.seen.try_recv().is_ok());
     }

@@ -1,12 +1,15 @@
-//! Questions about names that are kept elsewhere, for clients whose only resolver this is: guests.
+//! Forwards queries for external names to upstream resolvers, for clients such as guests that use FlashDNS as
+//! their only resolver.
 //!
 //! ```text
-//!   refused by the snapshot ── is the client one of ours? ── cache ──> reply
-//!   or an alias to elsewhere                                    └── Job ── upstream of the name's zone, UDP then TCP ──> reply
-//!   an ALIAS to elsewhere, whoever asks ───────────────────── cache, or Job ──> its addresses ──> answered here
+//!   REFUSED by the snapshot,     ── client allowed? ── cache ──> reply
+//!   or CNAME to an external name                         └── Job ── upstream for the zone (UDP, then TCP) ──> reply
+//!   ALIAS to an external name (any client) ─────────── cache or Job ──> addresses ──> authoritative reply
 //! ```
-//! The same question is asked once, however many want to know. Names in zones that are served here never leave, whether
-//! they exist or not. Aliases are followed: such clients do not do so themselves.
+//!
+//! Concurrent identical queries share one upstream request. Names in locally served zones are never
+//! forwarded, whether or not they exist. CNAME chains are followed here, because stub resolvers do not follow
+//! them.
 
 use std::{
     cell::OnceCell,
@@ -47,41 +50,43 @@ use crate::{
     transfer::local_address::is_local,
 };
 
-/// Questions that wait for their turn.
+/// Maximum number of jobs waiting to start.
 const QUEUE: usize = 512;
 /// Queries in progress per client, so that one client cannot starve the others.
 const MAX_PER_CLIENT: usize = 64;
-/// Questions that the upstreams of one zone are asked at once: where they are silent, others still answer.
+/// Maximum concurrent upstream queries per route. The limit is per route so that one zone's unresponsive
+/// upstreams do not block the others.
 const MAX_ASKED: usize = 256;
-/// Bytes of answers that are kept, roughly.
+/// Approximate size limit of the answer cache.
 const CACHE: usize = 16 << 20;
-/// Wait for an upstream's answer before the next one is asked.
+/// How long to wait for an upstream's reply before trying the next upstream.
 const UDP_WAIT: Duration = Duration::from_millis(1500);
 const TCP_WAIT: Duration = Duration::from_secs(5);
-/// Times that upstreams are asked for one question, one after the other.
+/// Maximum number of sequential upstream attempts for one query.
 const MAX_ATTEMPTS: usize = 4;
-/// Aliases that are followed from one zone into another.
+/// Maximum number of lookups while following a CNAME chain from zone to zone.
 const MAX_ALIASES: usize = 8;
-/// Where a machine says whom it asks itself (resolv.conf(5)).
+/// The host's resolver configuration (resolv.conf(5)).
 const RESOLV_CONF: &str = "/etc/resolv.conf";
-/// How often that is read at most.
+/// Minimum time between two reads of [`RESOLV_CONF`].
 const LOOK: Duration = Duration::from_secs(10);
 
-/// Who is asked about a zone.
+/// The servers to which a zone's queries are forwarded.
 #[derive(Debug)]
 enum Upstreams {
     Given(Vec<SocketAddr>),
-    /// Whom this machine asks, and when that was read.
+    /// The time at which [`RESOLV_CONF`] was last read, and the servers that it listed.
     System(Mutex<(Option<Instant>, Vec<SocketAddr>)>),
 }
 
+/// The upstreams for the names in one zone. The route for the root zone is the default.
 #[derive(Debug)]
 struct Route {
     zone: DnsName,
     upstreams: Upstreams,
-    /// The one that answered last.
+    /// Index of the upstream that last answered successfully.
     good: AtomicUsize,
-    /// Places for questions that they are asked.
+    /// Limits concurrent queries to these upstreams.
     places: Semaphore,
 }
 
@@ -96,20 +101,20 @@ impl Route {
     }
 }
 
-/// What is left of a question.
+/// The part of a client's query that still has to be resolved.
 #[derive(Debug)]
 pub struct Question {
     asked: Asked,
-    /// The aliases that led there.
+    /// The CNAME chain that has been resolved so far.
     known: Answer,
 }
 
-/// What has to be found out before there is an answer.
+/// The lookup that must complete before a query can be answered.
 #[derive(Debug)]
 pub enum What {
-    /// The answer, at others.
+    /// The query is forwarded upstream.
     Answer(Question),
-    /// The addresses of a name elsewhere that an ALIAS leads to.
+    /// The addresses of an external ALIAS target are needed.
     Alias(DnsName, Rtype),
 }
 
@@ -123,31 +128,31 @@ pub struct Job {
     pub(crate) place: Place,
 }
 
-/// What passing questions on takes.
+/// A caching forwarder for external names.
 #[derive(Debug)]
 pub struct Forwarder {
     networks: Vec<Network>,
-    /// The longest names first.
+    /// Sorted by descending zone name length, so that the first match is the most specific.
     routes: Vec<Route>,
-    /// Zones that are served here, and those that are copied: nothing about them is asked elsewhere, not even while they
-    /// cannot be answered for.
+    /// Zones that are served locally. Names in these zones, or in secondary zones, are never forwarded, even
+    /// while they cannot be answered.
     kept: Vec<DnsName>,
     copies: Arc<ArcSwap<SecondaryZones>>,
     published: Arc<ArcSwap<Snapshot>>,
-    /// Addresses that are served here: asking them would be asking ourselves.
+    /// This server's listen addresses. They are skipped as upstreams, to prevent forwarding loops.
     own: Vec<SocketAddr>,
     rotates_addresses: bool,
     cache: Mutex<Cache>,
-    /// What is being asked, and who else waits for it.
+    /// Upstream queries in progress, each with the channel on which identical queries wait for the answer.
     running: Mutex<HashMap<Asked, broadcast::Sender<Arc<Answer>>>>,
     jobs: mpsc::Sender<Job>,
-    /// Places of clients.
+    /// Enforces [`MAX_PER_CLIENT`].
     clients: Arc<Places>,
     cookies: Arc<ArcSwap<Secrets>>,
     metrics: Metrics,
 }
 
-/// A forwarder, and the questions for [`crate::listener::deferred`].
+/// A forwarder and its job queue, which [`crate::listener::deferred`] consumes.
 type Made = (Arc<Forwarder>, mpsc::Receiver<Job>);
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -160,7 +165,8 @@ fn addresses(texts: &[String]) -> Result<Vec<SocketAddr>, SettingsError> {
 }
 
 impl Forwarder {
-    /// Without networks nobody's questions are passed on; where an ALIAS leads is asked all the same.
+    /// Creates a forwarder. If `forward.networks` is empty, no client queries are forwarded, but external
+    /// ALIAS targets are still resolved.
     pub fn new(
         config: &FlashDnsConfig,
         own: &[SocketAddr],
@@ -204,8 +210,9 @@ impl Forwarder {
         Ok((Arc::new(forwarder), queue))
     }
 
-    /// What is left of a query that was answered here, when the client may have it passed on: all of it where there is no
-    /// zone, or the end of an alias.
+    /// Decides whether a locally answered query needs forwarding and the client is allowed to use it. Returns
+    /// what remains to be resolved: the whole query if no local zone covers it, or the end of its CNAME
+    /// chain.
     pub(crate) fn admits(
         &self,
         outcome: Outcome,
@@ -238,9 +245,9 @@ impl Forwarder {
         })
     }
 
-    /// Whether a client may have its questions passed on.
+    /// Returns whether queries from `client` may be forwarded.
     pub(crate) fn serves(&self, client: &Client) -> bool {
-        // A guest counts as its node.
+        // A guest is authorized by the address of its node.
         let address = if client.guest.is_some() {
             client.peer.ip()
         } else {
@@ -253,7 +260,7 @@ impl Forwarder {
         self.kept.iter().any(|zone| name.is_within(zone)) || self.copies.load().enclosing(name).is_some()
     }
 
-    /// The addresses of a host, as the cluster's nodes would resolve it.
+    /// Resolves a host name as the cluster's nodes would.
     pub(crate) async fn resolve_host(&self, host: &DnsName) -> Vec<IpAddr> {
         let mut addresses = Vec::new();
         for rtype in [Rtype::A, Rtype::AAAA] {
@@ -266,12 +273,13 @@ impl Forwarder {
         addresses
     }
 
-    /// Whether a name is resolved here for a client, and not upstream.
+    /// Returns whether `name` is resolved locally for this client rather than upstream.
     fn is_served(&self, name: &DnsName, guest: Option<&Guest>) -> bool {
         self.is_kept(name) || self.published.load().resolves_in_primary(name, guest)
     }
 
-    /// Answers a datagram from the cache, or (`false`) leaves it to [`crate::listener::deferred`].
+    /// Answers a UDP query from the cache and returns `true`. If the cache has no complete answer, queues the
+    /// query for [`crate::listener::deferred`] and returns `false`.
     pub(crate) fn datagram(
         &self,
         question: Question,
@@ -292,7 +300,8 @@ impl Forwarder {
         false
     }
 
-    /// Leaves a datagram to [`crate::listener::deferred`], or drops it when there is no place for it.
+    /// Queues a UDP query for [`crate::listener::deferred`]. Drops it if the client is at its limit or the
+    /// queue is full.
     pub(crate) fn queue(&self, what: What, query: &[u8], socket: &ReplySocket, client: Client) {
         let job = self.clients.take(client.address).map(|place| Job {
             what,
@@ -306,7 +315,7 @@ impl Forwarder {
         }
     }
 
-    /// Answers a query, however long that takes.
+    /// Resolves a query, waiting for upstreams if necessary, and writes the reply to `out`.
     pub(crate) async fn reply(&self, question: Question, query: &[u8], client: &Client, out: &mut Vec<u8>) {
         let answer = self.answer(question, client.guest.as_ref()).await;
         self.write(&answer, 0, query, client, out);
@@ -316,7 +325,7 @@ impl Forwarder {
         Asked::new(name.clone(), rtype).by(client.guest.as_ref().map(|guest| &guest.zone))
     }
 
-    /// The addresses of a name elsewhere, as far as they are known already.
+    /// Returns the addresses of an external name if they are cached.
     pub(crate) fn known_addresses(&self, name: &DnsName, rtype: Rtype, client: &Client) -> Option<Addresses> {
         let asked = Self::for_addresses(name, rtype, client);
         let (answer, age_s) = lock(&self.cache).find(&asked, now_s())?;
@@ -326,7 +335,7 @@ impl Forwarder {
             .then(|| answer.addresses(rtype, age_s))
     }
 
-    /// The addresses of a name elsewhere.
+    /// Resolves the addresses of an external name.
     #[hearth_service::boxed]
     pub async fn addresses(&self, name: DnsName, rtype: Rtype, client: &Client) -> Addresses {
         let question = Question {
@@ -337,7 +346,7 @@ impl Forwarder {
         answer.addresses(rtype, 0)
     }
 
-    /// The addresses of an ALIAS target for a zone's secondaries; `None`: the lookup failed.
+    /// Resolves an ALIAS target for a zone's secondaries. Returns `None` if the lookup failed.
     #[hearth_service::boxed]
     pub async fn target_addresses(
         &self,
@@ -352,7 +361,7 @@ impl Forwarder {
         self.answer(question, guest).await.addresses(rtype, 0).to_vec()
     }
 
-    /// The whole answer to a question.
+    /// Resolves a query completely, following CNAMEs across local and external zones.
     async fn answer(&self, question: Question, guest: Option<&Guest>) -> Answer {
         let Question { mut asked, mut known } = question;
         for _ in 0..MAX_ALIASES {
@@ -368,7 +377,8 @@ impl Forwarder {
         known
     }
 
-    /// What is answered here, from whichever zone.
+    /// Answers from the local zones. If that requires the addresses of an external ALIAS target, resolves
+    /// them and answers again.
     async fn own_answer(&self, asked: &Asked, guest: Option<&Guest>) -> Answer {
         let (answer, wanted) = {
             let place = OnceCell::new();
@@ -417,12 +427,14 @@ impl Forwarder {
             .inc();
     }
 
-    /// What upstreams say to a question, and how long ago.
+    /// Returns the upstream answer to a query and its age in seconds, from the cache if possible.
     async fn resolve(&self, asked: &Asked) -> (Arc<Answer>, u32) {
         if let Some(found) = lock(&self.cache).find(asked, now_s()) {
             self.count("cached");
             return found;
         }
+        // Either subscribe to an identical query in flight, or register this one. Both happen under one lock,
+        // so only one task sends the query.
         let first = {
             let mut running = lock(&self.running);
             let first = running.get(asked).map(broadcast::Sender::subscribe);
@@ -447,7 +459,7 @@ impl Forwarder {
         (answer, 0)
     }
 
-    /// Asks the upstreams of the name's zone, beginning with the one that answered last.
+    /// Queries the upstreams of the name's route in turn, starting with the one that last succeeded.
     async fn ask(&self, asked: &Asked) -> Answer {
         let mut last = Answer::failure();
         let route = self
@@ -474,7 +486,8 @@ impl Forwarder {
                         return answer;
                     }
                     last = answer;
-                    // Each has said it once: nobody knows.
+                    // Every upstream has been tried and this one reported a failure, so do not start another
+                    // round.
                     if attempt + 1 >= upstreams.len() {
                         break;
                     }
@@ -507,7 +520,8 @@ impl Forwarder {
     }
 }
 
-/// The place of a question that is being asked; leaving frees it, also when the client has gone.
+/// Guards an entry in [`Forwarder::running`]. The entry is removed on drop, so waiters do not hang if the
+/// querying task is cancelled.
 struct Running<'a> {
     forwarder: &'a Forwarder,
     asked: &'a Asked,
@@ -515,14 +529,14 @@ struct Running<'a> {
 }
 
 impl Running<'_> {
-    /// Leaves, and tells those who wait; without an answer they see that there will be none.
+    /// Removes the entry and sends `answer` to the waiters. Without an answer, they see the channel close.
     fn leave(&mut self, answer: Option<&Arc<Answer>>) {
         if std::mem::replace(&mut self.is_left, true) {
             return;
         }
         let waiting = lock(&self.forwarder.running).remove(self.asked);
         if let (Some(waiting), Some(answer)) = (waiting, answer) {
-            // Nobody waits: nobody is told.
+            // Sending fails only if there are no waiters.
             let _ = waiting.send(answer.clone());
         }
     }
@@ -534,7 +548,7 @@ impl Drop for Running<'_> {
     }
 }
 
-/// The servers of a resolv.conf.
+/// Returns the `nameserver` addresses in the text of a resolv.conf file.
 fn name_servers(text: &str) -> Vec<SocketAddr> {
     let lines = text.lines().filter_map(|line| {
         let mut words = line.split_whitespace();
@@ -544,14 +558,14 @@ fn name_servers(text: &str) -> Vec<SocketAddr> {
     lines.filter_map(parse_address).collect()
 }
 
-/// Asks one server over UDP, and over TCP when its answer is too long for that.
+/// Queries one upstream over UDP, and retries over TCP if the reply is truncated.
 async fn over_udp(upstream: SocketAddr, asked: &Asked) -> io::Result<Answer> {
     let deadline = Instant::now() + UDP_WAIT;
     let local: SocketAddr = match upstream {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
         SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
     };
-    // A port of its own for each question, and a random id: hard to answer for somebody else (RFC 5452).
+    // A new source port and a random ID for each query make replies hard to spoof (RFC 5452).
     let socket = tokio::net::UdpSocket::bind(local).await?;
     socket.connect(upstream).await?;
     let id = random_id()?;

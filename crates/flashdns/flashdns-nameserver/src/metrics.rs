@@ -1,4 +1,4 @@
-//! What FlashDNS counts, declared once.
+//! The Prometheus metrics of FlashDNS.
 
 use std::sync::{
     Arc,
@@ -13,7 +13,7 @@ use prometheus_client::{
     registry::Registry,
 };
 
-/// Types counted by name; all others are one class.
+/// Query types that have their own label value. All other types are counted as `other`.
 const TYPES: [(Rtype, &str); 10] = [
     (Rtype::A, "A"),
     (Rtype::AAAA, "AAAA"),
@@ -26,7 +26,7 @@ const TYPES: [(Rtype, &str); 10] = [
     (Rtype::SRV, "SRV"),
     (Rtype::ANY, "ANY"),
 ];
-/// Response codes that the core sends, and the packets it does not answer.
+/// Response codes that have their own label value. `u16::MAX` stands for packets that get no reply.
 const RCODES: [(u16, &str); 8] = [
     (0, "NOERROR"),
     (1, "FORMERR"),
@@ -38,15 +38,19 @@ const RCODES: [(u16, &str); 8] = [
     (u16::MAX, "silence"),
 ];
 const TRANSPORTS: [&str; 2] = ["udp", "tcp"];
+/// The named types, plus `other` and `none` (the query had no readable type).
 const CLASSES: usize = TYPES.len() + 2;
+/// The named response codes, plus `other`.
 const CODES: usize = RCODES.len() + 1;
 
 type Cells = [[[AtomicU64; CLASSES]; CODES]; TRANSPORTS.len()];
 
-/// Copies of the counters. Threads take them in turn, so that cores do not contend for a cache line.
+/// Number of copies of the counters. Threads are assigned to them round-robin, so that cores do not contend
+/// for a cache line.
 const STRIPES: usize = 64;
 
-/// Queries by transport, response code and type. Plain atomics: it is in the path of every packet.
+/// Query counts by transport, response code and type. These are plain atomics because every packet updates
+/// one.
 #[derive(Debug)]
 pub(crate) struct Queries(Box<[Cells]>);
 
@@ -137,7 +141,7 @@ impl Collector for QueriesCollector {
 #[derive(Clone, Debug, Default)]
 pub struct Metrics {
     pub(crate) queries: Arc<Queries>,
-    /// Serial that is served.
+    /// The zone serial currently served.
     pub serial: Gauge<i64, AtomicI64>,
     /// Names that are served, empty non-terminals included.
     pub names: Gauge<i64, AtomicI64>,
@@ -145,74 +149,74 @@ pub struct Metrics {
     pub(crate) bad_entries: Counter,
     /// Batches of changes applied.
     pub batches: Counter,
-    /// Watches that are up to date now: 2 when all is well.
+    /// Number of Chainfire watches that are up to date; 2 when healthy.
     pub(crate) feeds: Gauge<i64, AtomicI64>,
     /// Open TCP connections.
     pub(crate) connections: Gauge<i64, AtomicI64>,
-    /// TLS sessions made for DNS.
+    /// DNS-over-TLS sessions established.
     pub(crate) tls_sessions: Counter,
-    /// Replies that the system would not send.
+    /// UDP replies that could not be sent.
     pub send_failures: Counter,
-    /// Replies over UDP that were limited, by what was done: `slip` or `drop`.
+    /// Rate-limited UDP replies, by action.
     pub(crate) limited: Family<LimitLabels, Counter>,
-    /// Queries over UDP with a good cookie or signature.
+    /// UDP queries with a valid cookie or TSIG signature.
     pub(crate) cookies_good: Counter,
-    /// Transfers asked for, by what came of it.
+    /// Zone transfer requests, by key and outcome.
     pub transfers: Family<TransferLabels, Counter>,
-    /// Messages whose signature was not good.
+    /// Messages with an invalid TSIG signature.
     pub(crate) signatures_refused: Counter,
-    /// Updates, by response code.
+    /// Dynamic updates, by response code.
     pub updates: Family<UpdateLabels, Counter>,
     /// NOTIFY messages sent.
     pub(crate) notify_sent: Counter,
-    /// Times that a secondary did not answer NOTIFY at all.
+    /// NOTIFY messages that a secondary never answered.
     pub(crate) notify_unanswered: Counter,
     /// NOTIFY messages received.
     pub(crate) notify_received: Counter,
-    /// Looks at the primaries of copied zones, by what came of it.
+    /// Refreshes of secondary zones, by outcome.
     pub(crate) refreshes: Family<RefreshLabels, Counter>,
-    /// Questions about other names, by what came of it.
+    /// Forwarded queries, by outcome.
     pub(crate) forwarded: Family<ForwardLabels, Counter>,
-    /// Messages that the dnstap listener did not take in time.
+    /// Messages dropped because the dnstap receiver was too slow.
     pub dnstap_dropped: Counter,
-    /// Signatures of zones made.
+    /// DNSSEC signatures generated.
     pub(crate) signatures_made: Counter,
-    /// Signatures of zones that had been made before.
+    /// DNSSEC signatures served from the cache.
     pub(crate) signatures_found: Counter,
-    /// Names whose signatures are not made yet.
+    /// Names that are waiting to be signed.
     pub(crate) signing_backlog: Gauge<i64, AtomicI64>,
-    /// Zones that ought to be signed and cannot be: 0 when all is well.
+    /// Signed zones whose keys are unusable; 0 when healthy.
     pub(crate) unsignable: Gauge<i64, AtomicI64>,
 }
 
-/// What was done with a reply above the rate: `slip` or `drop`.
+/// The action taken for a rate-limited reply: `slip` or `drop`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct LimitLabels {
     pub(crate) outcome: &'static str,
 }
 
-/// What came of a look at a zone's primaries: `whole`, `changes`, `current` or `failed`.
+/// The outcome of a secondary zone refresh: `whole`, `changes`, `current` or `failed`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct RefreshLabels {
     pub(crate) outcome: &'static str,
 }
 
-/// What came of a question about a name that is kept elsewhere: `cached`, `answered`, `failed` or `dropped`.
+/// The outcome of a forwarded query: `cached`, `answered`, `failed` or `dropped`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct ForwardLabels {
     pub(crate) outcome: &'static str,
 }
 
-/// How an update was answered.
+/// The response code of a dynamic update.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct UpdateLabels {
     pub(crate) rcode: &'static str,
 }
 
-/// What came of a transfer: `whole`, `changes`, `current` or `refused`.
+/// The TSIG key and the outcome of a transfer request: `whole`, `changes`, `current` or `refused`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct TransferLabels {
-    /// Name of the key; empty without one.
+    /// Name of the TSIG key; empty if the request was unsigned.
     pub key: String,
     pub(crate) outcome: &'static str,
 }

@@ -1,4 +1,5 @@
-//! What a zone holds, whichever way it is stored: the data at each name, and a primary zone's options.
+//! The contents of a zone, independent of how it is stored: the data at each name, and a primary zone's
+//! options.
 
 use std::{collections::BTreeMap, net::SocketAddr};
 
@@ -18,7 +19,7 @@ pub struct Comment {
     pub modified_at_s: u64,
 }
 
-/// What is stored about one type at a name but not served.
+/// Data that is stored for one record type at a name, but never served.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Annotation {
     pub rtype: Rtype,
@@ -31,7 +32,8 @@ pub struct Annotation {
     pub spellings: Vec<String>,
 }
 
-/// Keeps a name's A and AAAA records equal to the addresses of a VM, or else a floating IP, in the zone's project.
+/// Keeps a name's A and AAAA records in sync with the addresses of either a VM or a floating IP in the zone's
+/// project.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Follow {
@@ -66,7 +68,7 @@ impl NameData {
         self.sets.is_empty() && self.is_plain()
     }
 
-    /// Whether it holds nothing but served records.
+    /// Returns whether the name has only served records: no annotations and no followed VM or floating IP.
     pub fn is_plain(&self) -> bool {
         self.annotations.is_empty() && self.follows.is_none()
     }
@@ -94,7 +96,7 @@ impl NameData {
         self.set(Rtype::A) == other.set(Rtype::A) && self.set(Rtype::AAAA) == other.set(Rtype::AAAA)
     }
 
-    /// Bytes that it takes when stored, roughly.
+    /// Returns the approximate stored size in bytes.
     pub fn size(&self) -> usize {
         let rdatas = |rdatas: &[Box<[u8]>]| 16 + rdatas.iter().map(|rdata| rdata.len() + 2).sum::<usize>();
         let note = |note: &Annotation| {
@@ -139,7 +141,7 @@ impl NameData {
     }
 }
 
-/// The change of one name.
+/// A change to the data at one name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Edit {
     pub name: DnsName,
@@ -152,7 +154,7 @@ pub struct Edit {
 #[serde(deny_unknown_fields)]
 pub struct ZoneOptions {
     pub visibility: Visibility,
-    /// Clients that use FlashDNS as their resolver get the zone's answers too.
+    /// Whether the zone is also served to clients that use FlashDNS as their resolver.
     pub approved: bool,
     /// Networks that may transfer the zone without a key.
     pub allow_transfer: Vec<Network>,
@@ -164,11 +166,13 @@ pub struct ZoneOptions {
     /// The TSIG key that signs NOTIFY messages.
     #[serde(with = "crate::store::serde_names::optional")]
     pub notify_key: Option<DnsName>,
-    /// Values that API clients store with the zone, and newer options, which older releases preserve here.
+    /// Values that API clients store with the zone. Newer options are stored here too, so that older releases
+    /// preserve them.
     pub metadata: BTreeMap<String, Vec<String>>,
 }
 
-/// Keys in [`ZoneOptions::metadata`]. No API client can write a kind in lower case.
+/// Keys of the options in [`ZoneOptions::metadata`]. API clients cannot write lower-case metadata kinds, so
+/// these cannot collide with theirs.
 const PRODUCER: &str = "producer";
 const MEMBER_OF: &str = "member-of";
 const NOTIFY_NAMESERVERS: &str = "notify-nameservers";
@@ -185,7 +189,8 @@ impl ZoneOptions {
         };
     }
 
-    /// All that decides which catalogs list the zone and who is notified. Other metadata changes with every serial.
+    /// Returns a comparable value of the options that decide which catalogs list the zone and which servers
+    /// are notified. Other metadata is left out because it changes with every serial.
     pub fn distribution(&self) -> impl PartialEq {
         (
             self.visibility,
@@ -195,7 +200,7 @@ impl ZoneOptions {
         )
     }
 
-    /// For a catalog zone: which zones it lists.
+    /// Returns which zones this zone lists if it is a catalog zone, and `None` otherwise.
     pub fn producer(&self) -> Option<CatalogScope> {
         match self.setting(PRODUCER)? {
             "project" => Some(CatalogScope::Project),

@@ -5,17 +5,16 @@ use hearth_service::clock::now_s;
 
 use crate::{context::ServerContext, store::keys::KnownKey};
 
-/// What a look at a message's signature came to.
+/// The result of verifying a message's TSIG signature.
 pub(crate) enum TsigCheck {
-    /// It has none.
     Unsigned,
-    /// It is good: whose it is, and what signs the replies.
+    /// The signature is valid. Holds the key, and the signer for the replies.
     Good(KnownKey, Signer),
-    /// It is not; the reply is written.
+    /// The signature is invalid or malformed, and the error reply has been written.
     Refused,
 }
 
-/// Checks a message's signature; when it is not good, `out` is the reply.
+/// Verifies a message's signature. If verification fails, writes the error reply to `out`.
 pub(crate) fn check(shared: &ServerContext, message: &[u8], out: &mut Vec<u8>) -> TsigCheck {
     const FORMERR: u16 = 1;
     let malformed = |out: &mut Vec<u8>| {
@@ -38,7 +37,7 @@ pub(crate) fn check(shared: &ServerContext, message: &[u8], out: &mut Vec<u8>) -
             tsig::refuse(message, &request, key, refusal, now_s(), out);
             TsigCheck::Refused
         }
-        // A good signature has its key.
+        // Not reachable: a signature cannot verify without a key.
         (Ok(Ok(_)), None) => {
             tsig::refuse(message, &request, None, Refusal::BadKey, now_s(), out);
             TsigCheck::Refused

@@ -1,4 +1,5 @@
-//! What each TSIG key may take of the update machinery. The limits are per key, so one key cannot exhaust them for others.
+//! Concurrency limits and replay protection for dynamic updates. Both are per TSIG key, so one key cannot
+//! exhaust them for others.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -8,26 +9,30 @@ use std::{
 use flashdns_core::DnsName;
 use tokio::sync::Semaphore;
 
-/// Updates of one key that are worked on at once in built-in zones, where each is a transaction of its own.
+/// Maximum concurrent updates per key in built-in zones, where each update is a separate transaction.
 const MAX_RUNNING: usize = 8;
-/// Updates of one key that are worked on or wait for that.
+/// Maximum number of running and waiting updates per key.
 const MAX_PENDING: usize = 128;
-/// Signatures that are remembered for one key: over 1700 updates a second.
+/// Maximum replay cache entries per key. This allows over 1700 updates per second.
 const MAX_SEEN: usize = 1 << 20;
-/// How long they are remembered: as long as the clocks of both sides may differ, twice.
+/// How long a replay cache entry is retained: twice the allowed TSIG clock skew, which covers the whole time
+/// a signature is valid.
 const SEEN_S: u64 = 600;
 
-/// The start of a signature. It is keyed, so nobody else can choose it.
+/// The first bytes of a message's MAC. Only a holder of the key can produce one, so others cannot force a
+/// collision.
 type Fingerprint = [u8; 16];
 
 fn fingerprint(mac: &[u8]) -> Fingerprint {
     mac.first_chunk().copied().unwrap_or_default()
 }
 
-/// The responses to a key's recent messages, so that a retransmitted or replayed one is not applied again.
+/// The response codes of a key's recent messages, so that a retransmitted or replayed message is not applied
+/// again.
 #[derive(Debug, Default)]
 struct Seen {
     codes: HashMap<Fingerprint, u16>,
+    /// Insertion times and fingerprints, oldest first.
     order: VecDeque<(u64, Fingerprint)>,
 }
 
@@ -39,17 +44,17 @@ impl Seen {
     }
 }
 
-/// What is known about a message.
+/// The result of looking up a message in the replay cache.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Memory {
     New,
-    /// It was answered with this response code.
+    /// The message was already answered with this response code.
     Answered(u16),
-    /// It is new, but could not be remembered.
+    /// The message is new, but the cache has no room to record it.
     Full,
 }
 
-/// The share of one key.
+/// The concurrency limits and replay cache of one key.
 #[derive(Debug)]
 pub struct KeyShare {
     pub pending: Arc<Semaphore>,
@@ -80,11 +85,13 @@ impl KeyShare {
     }
 }
 
-/// The shares of the keys that were used lately.
+/// The limits of recently used keys, by key name.
 #[derive(Debug, Default)]
 pub struct KeyShares(HashMap<DnsName, Arc<KeyShare>>);
 
 impl KeyShares {
+    /// Returns the limits of `key`, creating them if needed. Adding a key evicts the entries that are not in
+    /// use and have an empty replay cache; evicting any other entry would allow a replay.
     pub fn of(&mut self, key: &DnsName, now_s: u64) -> Arc<KeyShare> {
         if !self.0.contains_key(key) {
             self.0.retain(|_, share| {

@@ -1,4 +1,5 @@
-//! Dynamic updates (RFC 2136) at a listener: checks the signature, and queues them to be applied.
+//! Receives dynamic updates (RFC 2136) from the listeners, verifies their signatures, and queues them to be
+//! applied.
 
 use std::net::IpAddr;
 
@@ -14,20 +15,20 @@ use crate::{
     tsig::{self, TsigCheck},
 };
 
-/// Updates on their way from the listeners to their key's share.
+/// Capacity of the queue between the listeners and the per-key limits.
 pub const QUEUE: usize = 1024;
 
-/// What became of a message at the listener.
+/// How a listener handled an update that arrived over UDP.
 pub(crate) enum UpdateOutcome {
-    /// The reply is written.
+    /// The reply has been written.
     Replied,
-    /// It is in the queue; the reply comes later.
+    /// The update is queued, and the reply is sent later.
     Queued,
-    /// The queue is full: whoever sent it tries again.
+    /// The queue is full. The client is expected to retry.
     Dropped,
 }
 
-/// What a listener does with an update that came as a datagram.
+/// Verifies and queues an update that arrived over UDP.
 pub(crate) fn datagram(
     shared: &ServerContext,
     message: &[u8],
@@ -51,7 +52,8 @@ pub(crate) fn datagram(
     }
 }
 
-/// Does an update that came on a stream; the reply is in `out`.
+/// Verifies and queues an update that arrived over TCP or TLS, waits for the result, and writes the reply to
+/// `out`.
 pub(crate) async fn on_stream(shared: &ServerContext, message: &[u8], client: IpAddr, out: &mut Vec<u8>) {
     let Some((known, signer)) = admit(shared, message, out) else {
         return;
@@ -70,7 +72,8 @@ pub(crate) async fn on_stream(shared: &ServerContext, message: &[u8], client: Ip
     }
 }
 
-/// Who sends it, when it is signed well; else the reply is in `out`. Without a signature nothing is changed.
+/// Returns the sender's key and the reply signer if the update has a valid signature. Otherwise writes the
+/// error reply to `out`. Unsigned updates are always refused.
 fn admit(shared: &ServerContext, message: &[u8], out: &mut Vec<u8>) -> Option<(KnownKey, Signer)> {
     match tsig::check(shared, message, out) {
         TsigCheck::Good(known, signer) => Some((known, signer)),

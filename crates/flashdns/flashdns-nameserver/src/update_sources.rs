@@ -7,10 +7,12 @@ use ipnet::IpNet;
 use crate::model::ZoneOptions;
 use crate::network::{Network, NetworkTextError};
 
-/// The kind of zone metadata that lists them. Without it, a key works from anywhere.
+/// The zone metadata kind that lists the allowed source networks. Without it, signed updates are accepted
+/// from any address.
 pub const UPDATE_SOURCES: &str = "ALLOW-DNSUPDATE-FROM";
 
-/// Reads a value as PowerDNS does: host bits are ignored, and `!` excludes. Returns the network and whether it is allowed.
+/// Parses a metadata value as PowerDNS does: host bits are ignored, and a leading `!` denies the network.
+/// Returns the network and whether it is allowed.
 pub fn parse(value: &str) -> Result<(Network, bool), NetworkTextError> {
     let value = value.trim();
     let (text, is_allowed) = value
@@ -22,7 +24,8 @@ pub fn parse(value: &str) -> Result<(Network, bool), NetworkTextError> {
     Ok((text.parse()?, is_allowed))
 }
 
-/// The longest match decides. An invalid value, which older releases stored unchecked, matches nothing.
+/// Returns whether the zone accepts updates from `client`. The longest matching prefix decides, and a denial
+/// wins a tie. Invalid values, which older releases stored unchecked, match nothing.
 pub fn admits(options: &ZoneOptions, client: IpAddr) -> bool {
     options.metadata.get(UPDATE_SOURCES).is_none_or(|values| {
         let matches = values

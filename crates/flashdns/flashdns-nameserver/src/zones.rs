@@ -1,7 +1,8 @@
-//! Which zones there are and which one a name belongs to.
+//! The built-in zones: their generated records, and the mapping from a name to its zone.
 //!
-//! The domain is one zone on the wire. Names at or below `PROJECT.DOMAIN` may belong to that project; all others belong to the
-//! root of the hierarchy (see `api::builtin`). Projects' primary zones are in `store::primary`.
+//! To DNS clients the internal domain is a single zone. Names at or below `PROJECT.DOMAIN` may belong to that
+//! project; all others belong to the root of the resource hierarchy (see `api::builtin`). Projects' primary
+//! zones are in `store::primary`.
 
 use flashdns_core::{Catalog, DnsName, RrSet, Rtype, ZoneSettings, name::NameError, rr::RrSetError};
 use hearth_types::Name;
@@ -12,19 +13,19 @@ use crate::{catalog_zone, config::Zones};
 const SERVER: &str = "ns";
 /// Time to live of SOA, NS and the name server's addresses, in seconds.
 const ZONE_TTL_S: u32 = 3600;
-/// How long "does not exist" may be remembered, in seconds: short, since VMs come at any moment.
+/// TTL of negative responses. It is short because a VM can be created at any moment.
 const NEGATIVE_TTL_S: u32 = 5;
 const REFRESH_S: u32 = 3600;
 const RETRY_S: u32 = 600;
 const EXPIRE_S: u32 = 7 * 86_400;
 
-/// Why the automatic zones could not be made.
+/// An error while generating the built-in zones.
 #[derive(Debug, thiserror::Error)]
 pub enum ZoneError {
     /// A name derived from the domain is too long.
     #[error("the domain is too long for the names below it")]
     Name(#[from] NameError),
-    /// A record of a zone is not allowed; the settings are constants, so this is a defect.
+    /// A generated record is invalid. The settings are constants, so this is a bug.
     #[error("cannot create the zone's SOA and NS records")]
     Record(#[from] RrSetError),
 }
@@ -41,7 +42,7 @@ impl Zones {
             .eq(std::iter::once(SERVER.as_bytes()).chain(self.domain.labels()))
     }
 
-    /// What the server itself puts at a zone's top.
+    /// Returns the settings from which the SOA and NS records at `apex` are generated.
     pub fn settings(&self, apex: &DnsName) -> Result<ZoneSettings, NameError> {
         let server = self.server()?;
         Ok(ZoneSettings {
@@ -57,12 +58,13 @@ impl Zones {
         })
     }
 
-    /// Whether a zone is one on the wire, with a top of its own; a project's is a part of the domain.
+    /// Returns whether `name` is the apex of the domain or of a reverse zone. A project's zone has no apex of
+    /// its own, because it is served as part of the domain.
     pub fn has_apex(&self, name: &DnsName) -> bool {
         *name == self.domain || self.reverse.contains(name)
     }
 
-    /// The zone of ours that lies within another one, or around it.
+    /// Returns a built-in zone that contains `other` or is contained in it.
     pub fn overlap(&self, other: &DnsName) -> Option<&DnsName> {
         let mut ours = std::iter::once(&self.domain)
             .chain(&self.reverse)
@@ -70,12 +72,13 @@ impl Zones {
         ours.find(|zone| zone.is_within(other) || other.is_within(zone))
     }
 
-    /// Whether no secondary zone can have this name. The root would end all forwarding.
+    /// Returns whether a secondary zone is forbidden from having this name. The root is reserved because it
+    /// would disable all forwarding.
     pub fn is_reserved(&self, name: &DnsName) -> bool {
         self.has_apex(name) || self.catalog.as_ref() == Some(name) || *name == DnsName::root()
     }
 
-    /// The default SOA, with serial 0, and NS of a zone.
+    /// Returns a zone's default SOA, with serial 0, and its NS records.
     pub fn apex_records(&self, apex: &DnsName) -> Result<Vec<RrSet>, ZoneError> {
         let settings = self.settings(apex)?;
         Ok(vec![settings.soa(0)?, settings.ns()?])
@@ -94,13 +97,14 @@ impl Zones {
         }
     }
 
-    /// The zones that secondaries may have, the one that lists them included.
+    /// Returns all built-in zones that secondaries may transfer, including the catalog zone.
     pub fn all(&self) -> Vec<DnsName> {
         let members = std::iter::once(&self.domain).chain(&self.reverse);
         members.chain(&self.catalog).cloned().collect()
     }
 
-    /// Adds the zone that lists the others (RFC 9432, 4). Its names are for servers, not for questions.
+    /// Adds the catalog zone (RFC 9432, 4) that lists the other zones. Its records are meant for secondaries,
+    /// not for ordinary queries.
     fn add_list(&self, apex: &DnsName, catalog: &mut Catalog) -> Result<(), ZoneError> {
         let nobody = DnsName::root().child(catalog_zone::NAMESERVER)?;
         catalog.add_zone(&ZoneSettings {
@@ -121,7 +125,7 @@ impl Zones {
         Ok(())
     }
 
-    /// The name server's A and AAAA.
+    /// Returns the name server's A and AAAA records.
     pub fn server_addresses(&self) -> Result<Vec<RrSet>, RrSetError> {
         let mut v4 = Vec::new();
         let mut v6 = Vec::new();
@@ -157,7 +161,7 @@ impl Zones {
         top.filter(|_| !self.is_server(name))
     }
 
-    /// The zones under which a name may be stored.
+    /// Returns the zones under which `name` may be stored.
     pub fn holders(&self, name: &DnsName) -> Vec<DnsName> {
         match self.project_zone_of(name) {
             Some(project) => vec![project, self.domain.clone()],
@@ -165,12 +169,14 @@ impl Zones {
         }
     }
 
-    /// The zone under which a name is usually stored; `None` for names outside the built-in zones.
+    /// Returns the zone under which `name` is stored by default, or `None` for names outside the built-in
+    /// zones.
     pub fn zone_of(&self, name: &DnsName) -> Option<DnsName> {
         if !name.is_within(&self.domain) {
             let around = self.reverse.iter().filter(|zone| name.is_within(zone));
             return around.max_by_key(|zone| zone.wire().len()).cloned();
         }
+        // A name belongs to a project's zone only if it is strictly below `PROJECT.DOMAIN`.
         let depth = name.labels().count() - self.domain.labels().count();
         let mut above = std::iter::successors(name.parent(), DnsName::parent);
         let project = depth.checked_sub(2).and_then(|steps| above.nth(steps));

@@ -1,10 +1,10 @@
-//! What keeps a transfer that does not fit from changing the copy of a zone.
+//! Tests of the checks that stop an invalid zone transfer from modifying a secondary's copy of the zone.
 
 use super::{Incoming, IncomingError, Query, query, serial_of};
 use crate::{journal::Rr, name::DnsName, rr::Rtype, secondary::SecondaryTree};
 
 const ID: [u8; 2] = [4, 2];
-/// Stands for a record other than an SOA in a list of serials.
+/// Placeholder for a non-SOA record in a list of SOA serials.
 const DATA: u32 = 0;
 
 fn zone() -> DnsName {
@@ -27,7 +27,7 @@ fn record(serial: u32) -> Rr {
     }
 }
 
-/// Whether these records change an empty copy with serial 5.
+/// Returns whether a transfer of `records` modifies an empty zone copy whose serial is 5.
 fn changes_the_copy(records: &[u32]) -> Result<bool, IncomingError> {
     let mut incoming = Incoming::new(zone(), ID, Query::Changes(5));
     for serial in records {
@@ -45,9 +45,9 @@ fn a_transfer_counts_only_with_an_unbroken_chain_of_serials() {
         ("leaves a step out", &[8, 5, 6, DATA, 7, 8, 8]),
         ("ends before the last step", &[7, 5, 6, DATA, 7]),
         ("stops after a step", &[7, 5, 6, DATA, 6]),
-        ("is whole but cut off", &[7, DATA]),
-        ("is whole but changed on the way", &[7, DATA, 8]),
-        ("goes on after its end", &[7, DATA, 7, DATA]),
+        ("is a truncated AXFR", &[7, DATA]),
+        ("is an AXFR whose first and last serials differ", &[7, DATA, 8]),
+        ("continues after the final SOA", &[7, DATA, 7, DATA]),
     ];
     for (what, records) in broken {
         assert_eq!(changes_the_copy(records), Err(IncomingError::Order), "{what}");

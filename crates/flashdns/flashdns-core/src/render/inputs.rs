@@ -1,4 +1,5 @@
-//! What a rendered zone depends on besides its records and keys, and the addresses of its ALIAS records.
+//! The inputs of a rendered zone other than its records and keys, and the expansion of ALIAS records to
+//! addresses.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,21 +16,23 @@ use crate::{
     tree::Snapshot,
 };
 
-/// External ALIAS targets of one tree that are resolved.
+/// Maximum number of external ALIAS targets that are resolved for one tree.
 pub const MAX_TARGETS: usize = 256;
-/// Addresses of one family that an ALIAS gets in a transfer.
+/// Maximum number of addresses per family that an ALIAS expands to in a transfer.
 pub const MAX_ADDRESSES: usize = 16;
 
-/// Stored with the zone, so that a change raises the serial and every server renders the same.
+/// The signing time and the resolved ALIAS targets. They are stored with the zone, so that a change
+/// increments the serial and every server renders the same records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Inputs {
-    /// The time that signatures are made for, in seconds since 1970.
+    /// The Unix time, in seconds, from which signature validity is derived.
     pub time_s: u64,
     /// The addresses of ALIAS targets outside the tree.
     pub targets: BTreeMap<DnsName, Vec<IpAddr>>,
 }
 
-/// The start of the signing period that contains `time_s`, for a zone that is signed since `made_s`.
+/// Returns the start of the signing period that contains `time_s`, for a zone whose keys were created at
+/// `made_s`.
 #[must_use]
 pub fn period_start_s(made_s: u64, time_s: u64) -> u64 {
     made_s + time_s.saturating_sub(made_s) / PERIOD_S * PERIOD_S
@@ -47,7 +50,8 @@ impl Snapshot {
         self.inputs.as_deref()
     }
 
-    /// Follows the ALIAS of a name without addresses of a type. Also returns the least TTL on the way.
+    /// Follows the ALIAS of a name that has no `rtype` records of its own. Returns the target and the lowest
+    /// TTL along the chain.
     fn target<'a>(&'a self, node: Node<'a>, rtype: Rtype) -> Option<(Target<'a>, u32)> {
         let mut link = node
             .set(Rtype::ALIAS)
@@ -70,7 +74,7 @@ impl Snapshot {
         None
     }
 
-    /// The A and AAAA records that a name gets from its ALIAS.
+    /// Returns the A and AAAA records that a name's ALIAS expands to.
     pub(super) fn expansion(&self, node: Node<'_>) -> Vec<RrSet> {
         let expand = |rtype| match self.target(node, rtype)? {
             (Target::Local(node), ttl_s) => {
@@ -93,8 +97,9 @@ impl Snapshot {
         [Rtype::A, Rtype::AAAA].into_iter().filter_map(expand).collect()
     }
 
-    /// The names outside the tree that its ALIAS records lead to. The subtrees below an apex, which may be different tenants',
-    /// take turns, so that none can push the others beyond [`MAX_TARGETS`].
+    /// Returns the names outside the tree that its ALIAS records point to. The subtrees below an apex may
+    /// belong to different tenants, so their targets are interleaved round-robin: no tenant can push the
+    /// others' targets beyond [`MAX_TARGETS`].
     #[must_use]
     pub fn external_targets(&self) -> Vec<DnsName> {
         let mut by_subtree: BTreeMap<&[u8], BTreeSet<DnsName>> = BTreeMap::new();
@@ -130,7 +135,8 @@ impl Snapshot {
         self.aliases.iter()
     }
 
-    /// Whether the inputs matter, or have addresses left over.
+    /// Returns whether rendering depends on the inputs, or the inputs still hold addresses of former ALIAS
+    /// targets.
     #[must_use]
     pub fn uses_inputs(&self) -> bool {
         self.has_signing_keys()
@@ -138,7 +144,7 @@ impl Snapshot {
             || self.inputs().is_some_and(|inputs| !inputs.targets.is_empty())
     }
 
-    /// Whether the signing time is in the future: it was set by a wrong clock.
+    /// Returns whether the signing time is in the future, which means that a wrong clock set it.
     #[must_use]
     pub fn is_signed_early(&self, now_s: u64) -> bool {
         let mut usable = self.signing.values().filter(|zone| zone.is_able(now_s));
@@ -147,7 +153,7 @@ impl Snapshot {
         })
     }
 
-    /// Whether a signing period has begun that the inputs do not have yet.
+    /// Returns whether a new signing period has begun since the signing time in the inputs.
     #[must_use]
     pub fn is_resigning_due(&self, now_s: u64) -> bool {
         let mut zones = self.signing.values();
@@ -156,7 +162,7 @@ impl Snapshot {
         })
     }
 
-    /// Whether an ALIAS has a target that nobody has tried to resolve yet.
+    /// Returns whether an ALIAS has a target whose resolution has not been attempted yet.
     #[must_use]
     pub fn has_new_targets(&self) -> bool {
         self.inputs().is_some_and(|inputs| {

@@ -1,12 +1,13 @@
-//! A zone as its secondaries get it: with the addresses of its ALIAS records, an NSEC or NSEC3 chain, and signatures.
+//! Renders a zone as it is sent to secondaries: with ALIAS records expanded to addresses, an NSEC or NSEC3
+//! chain, and signatures.
 //!
 //! ```text
-//!   records, keys, Inputs ── Rendered::follow ──> chain, pending names ── Snapshot::sign_ahead ──> kept rows ──> queries
+//!   records, keys, Inputs ── Rendered::follow ──> chain, pending names ── Snapshot::sign_ahead ──> row cache ──> queries
 //!                                                          └────────────── stream ────────────────────┴──> AXFR, IXFR
 //! ```
-//! The rendered zone is a pure function of one version of the zone, down to the bytes of its signatures. So nothing of it is
-//! stored: any server can render the version that a secondary got from another one, and send the difference. The kept rows
-//! only save the work of signing again.
+//! The rendered zone, including the bytes of its signatures, is a pure function of one version of the zone.
+//! It is therefore never persisted: any server can render the version that a secondary received from another
+//! server, and send the difference. The row cache only avoids signing again.
 
 mod inputs;
 mod policy;
@@ -29,38 +30,40 @@ use crate::{
     tree::Snapshot,
 };
 
-/// What a name takes in the chain and among the pending names, beside the copies of the name itself.
+/// Estimated memory per name in the chain and the pending set, excluding the copies of the name itself.
 const INDEX_BYTES_PER_NAME: usize = 128;
 
-/// How far [`Snapshot::sign_ahead`] has come.
+/// The result of one call of [`Snapshot::sign_ahead`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Progress {
-    /// Names that are not signed yet.
+    /// Number of names that are not signed yet.
     pub left: usize,
-    /// The memory that is held, roughly.
+    /// Estimated memory in use.
     pub bytes: usize,
-    /// It has stopped for lack of memory.
+    /// Signing stopped because the memory limit was reached.
     pub is_full: bool,
 }
 
-/// The signed zones of a tree, as far as they are rendered.
+/// The most recent rendering of each signed zone, shared by all versions of a tree.
 pub(crate) type Slot = Arc<ArcSwap<Vec<Rendered>>>;
 
-/// One version of a zone. Clones share everything.
+/// The rendering of one version of a zone. Clones are cheap because they share their data.
 #[derive(Clone, Debug)]
 pub(crate) struct Rendered {
     apex: DnsName,
     source: Snapshot,
-    /// `None`: the zone is not signed.
+    /// `None` if the zone is not signed.
     policy: Option<Policy>,
     chain: Chain,
-    /// Each name's records with their signatures. Its NSEC3 record is in its own row, not at its hash.
+    /// Cache of each name's records and signatures. An NSEC3 record is stored in the row of the original
+    /// name, not under its hashed owner name.
     pub(crate) kept: Snapshot,
-    /// The names whose kept rows are of another version.
+    /// Names whose cached rows are missing or belong to another version of the zone.
     pending: OrdSet<DnsName>,
-    /// A name could not be signed.
+    /// At least one name could not be signed.
     has_gaps: bool,
-    /// Every external ALIAS target has addresses. Otherwise the chain would deny those that a query may get.
+    /// Every external ALIAS target has addresses. Without them, the chain would deny address records that a
+    /// query may still return.
     is_resolved: bool,
 }
 
@@ -69,7 +72,8 @@ fn owned<'n>(names: impl Iterator<Item = &'n [u8]>) -> impl Iterator<Item = DnsN
 }
 
 impl Rendered {
-    /// A zone of `tree`, with the kept rows of whichever version was rendered last.
+    /// Renders the zone of `tree` at `apex`. Starts from the most recent rendering with the same policy, so
+    /// that its cached rows are reused.
     pub(crate) fn of(tree: &Snapshot, apex: &DnsName) -> Self {
         let policy = Policy::of(tree, apex.wire());
         let last = tree
@@ -113,7 +117,7 @@ impl Rendered {
     /// Moves to a newer or older version with the same policy. Returns the names that may be rendered differently.
     fn follow(&mut self, tree: &Snapshot) -> BTreeSet<DnsName> {
         let old = std::mem::replace(&mut self.source, tree.clone());
-        // The slot must not hold itself, nor other zones.
+        // The cache must not reference itself, which would be an `Arc` cycle, or keep other zones alive.
         self.source.rendered = None;
         self.source.primaries = None;
         let mut names = changed_names(&old, tree);
@@ -127,6 +131,8 @@ impl Rendered {
                 |name: &&[u8]| policy.terms(&old, name).expiration != policy.terms(tree, name).expiration;
             names.extend(owned(self.chain.names().filter(is_renewed)));
         }
+        // Adding or removing a chain entry changes the "next" field of its predecessor, which must be signed
+        // again too.
         let mut moved = Vec::new();
         for name in &names {
             let position = self.chain.position(name.wire());
@@ -148,7 +154,7 @@ impl Rendered {
     }
 
     fn sign_pending(&mut self, should_pause: &dyn Fn() -> bool) {
-        // Every denial needs the SOA's signature.
+        // Sign the apex first, because every negative response needs the SOA's signature.
         let mut apex = self.pending.remove(&self.apex);
         while let Some(name) = apex.take().or_else(|| self.pending.remove_min()) {
             let row = self.row(&name);
@@ -166,21 +172,23 @@ impl Rendered {
             .is_some_and(|policy| policy.fingerprint == zone.fingerprint)
     }
 
-    /// Whether its signatures, if any, are valid now.
+    /// Returns whether the zone's signatures, if it has any, are valid at `now_s`.
     pub(crate) fn is_valid(&self, now_s: u64) -> bool {
         self.policy
             .as_ref()
             .is_none_or(|policy| policy.is_valid(&self.source, now_s))
     }
 
-    /// The chain, if it is complete for this version of the zone.
+    /// Returns the chain and the cached rows, if they are complete for this version of the zone and valid at
+    /// `now_s`.
     pub(crate) fn links(&self, tree: &Snapshot, now_s: u64) -> Option<Links<'_>> {
         let is_complete = self.pending.is_empty() && self.is_resolved && !self.has_gaps;
         (is_complete && self.is_version(tree) && self.is_valid(now_s)).then_some((&self.chain, &self.kept))
     }
 }
 
-/// The names whose records or ALIAS addresses differ, and those below a delegation or DNAME that came or went.
+/// Returns the names whose records or ALIAS addresses differ, and the names below a delegation or DNAME that
+/// was added or removed.
 fn changed_names(old: &Snapshot, new: &Snapshot) -> BTreeSet<DnsName> {
     let differing = old.differing_from(new).chain(new.differing_from(old));
     let mut names: BTreeSet<DnsName> = owned(differing.map(Node::name)).collect();
@@ -208,14 +216,15 @@ fn changed_names(old: &Snapshot, new: &Snapshot) -> BTreeSet<DnsName> {
 }
 
 impl Snapshot {
-    /// Whether any of the tree's zones is signed here.
+    /// Returns whether this server signs any of the tree's zones.
     #[must_use]
     pub fn has_signing_keys(&self) -> bool {
         self.rendered.is_some()
     }
 
-    /// Signs the names that have changed, until `should_pause` or until that takes about `max_bytes` of memory. The signatures are
-    /// kept for queries and transfers of all versions of this tree.
+    /// Signs the names that have changed, until `should_pause` returns true. Signs nothing once memory use
+    /// exceeds about `max_bytes`. The signatures are cached for queries and transfers of all versions of this
+    /// tree.
     pub fn sign_ahead(&self, max_bytes: usize, should_pause: &dyn Fn() -> bool) -> Progress {
         let Some(slot) = &self.rendered else {
             return Progress::default();

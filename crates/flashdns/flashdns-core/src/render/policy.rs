@@ -1,7 +1,8 @@
-//! When the signatures of a rendered zone begin and end.
+//! Inception and expiration times of the signatures in a rendered zone.
 //!
-//! A secondary's signatures are deleted byte for byte in an IXFR, perhaps by another release. Changing these rules costs every
-//! secondary a full transfer.
+//! An IXFR must reproduce a secondary's old signatures byte for byte to delete them, and may be served by a
+//! different release than the one that created them. Changing these rules forces a full transfer on every
+//! secondary.
 
 use super::period_start_s;
 use crate::{
@@ -12,12 +13,12 @@ use crate::{
     wire::u32_at,
 };
 
-/// A name is signed again after this many periods. In each period, one such share of the names is.
+/// Number of periods after which a name is signed again. Each period renews an equal share of the names.
 const CYCLE: u64 = 14;
-/// The longest SOA expire time that signatures outlast.
+/// Upper bound on the SOA expire time that is added to a signature's lifetime.
 const MAX_EXPIRE_S: u64 = 365 * 86_400;
 
-/// What all signatures of a zone depend on.
+/// The parameters that all signatures of a zone depend on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Policy {
     pub(super) fingerprint: u64,
@@ -28,7 +29,7 @@ pub(super) struct Policy {
 }
 
 impl Policy {
-    /// `None`: the zone is not signed.
+    /// Returns `None` if the zone is not signed.
     pub(super) fn of(tree: &Snapshot, apex: &[u8]) -> Option<Self> {
         let zone = tree.signing.get(apex)?;
         let soa = tree.node(apex)?.set(Rtype::SOA)?;
@@ -45,18 +46,19 @@ impl Policy {
         })
     }
 
-    /// The start of the period that a version of the zone is signed for.
+    /// Returns the start of the signing period for this version of the zone.
     pub(super) fn period_s(&self, tree: &Snapshot) -> u64 {
         period_start_s(self.made_s, tree.inputs().map_or(0, |inputs| inputs.time_s))
     }
 
-    /// Whether all signatures of that version are valid now, and for two more periods.
+    /// Returns whether all signatures of this version are valid at `now_s` and for two more periods.
     pub(super) fn is_valid(&self, tree: &Snapshot, now_s: u64) -> bool {
         let period_s = self.period_s(tree);
         (period_s.saturating_sub(BEHIND_S)..period_s.saturating_add(self.expire_s)).contains(&now_s)
     }
 
-    /// When a signature is replaced, it is still valid for the SOA's expire time and one period.
+    /// Returns the validity period for the signatures of `name`. A hash of the name spreads renewals over the
+    /// cycle. When a signature is replaced, it is still valid for the SOA expire time plus one period.
     pub(super) fn terms(&self, tree: &Snapshot, name: &[u8]) -> Terms {
         let period_s = self.period_s(tree);
         let age = (period_s / PERIOD_S + stable_hash(name.iter()) % CYCLE) % CYCLE;

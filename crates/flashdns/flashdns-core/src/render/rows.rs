@@ -11,7 +11,7 @@ use crate::{
     wire::{u16_at, u32_at},
 };
 
-/// How a name belongs to the zone.
+/// The role of a name in the zone.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Part {
     Authoritative,
@@ -40,7 +40,8 @@ impl Rendered {
         Some((node, part))
     }
 
-    /// Whether a name has a record in the chain. An empty non-terminal has one only with NSEC3.
+    /// Returns whether a name has a record in the NSEC or NSEC3 chain. An empty non-terminal has one only
+    /// with NSEC3.
     pub(super) fn is_link(&self, name: &DnsName) -> bool {
         self.part(name).is_some_and(|(node, part)| {
             matches!(part, Part::Authoritative | Part::Cut)
@@ -48,7 +49,7 @@ impl Rendered {
         })
     }
 
-    /// A name's row in the kept tree.
+    /// Renders and signs the RRsets of one name, as they are stored in the row cache.
     pub(super) fn row(&self, name: &DnsName) -> Result<Vec<RrSet>, Unsignable> {
         let Some((node, part)) = self.part(name) else {
             return Ok(Vec::new());
@@ -58,7 +59,7 @@ impl Rendered {
         sets.retain(|set| match (part, set.rtype()) {
             (Part::Cut, rtype) if node.is_apex() => rtype == Rtype::NS || (is_signed && rtype == Rtype::DS),
             _ if !is_signed => true,
-            // At the apex it belongs to the parent zone.
+            // A DS record at the apex belongs to the parent zone.
             (Part::Authoritative, Rtype::DS) => !node.is_apex(),
             (Part::Authoritative, rtype) => !denial::is_made(rtype),
             (Part::Cut, Rtype::NS | Rtype::DS) | (Part::Cut | Part::Glue, Rtype::A | Rtype::AAAA) => true,
@@ -111,7 +112,8 @@ impl Rendered {
         Some(())
     }
 
-    /// The owner of a name's records of a type, and of their signatures.
+    /// Returns the owner name of the `rtype` records of `name` and of their signatures: the hashed name for
+    /// NSEC3, otherwise `name` itself.
     fn owner(&self, name: &DnsName, rtype: Rtype) -> Option<DnsName> {
         if rtype != Rtype::NSEC3 || self.chain.nsec3.is_none() {
             return Some(name.clone());
@@ -128,6 +130,7 @@ impl Rendered {
         let mut records = Vec::new();
         for set in sets.iter().filter(|set| set.rtype() != Rtype::SOA) {
             for rdata in set.rdatas() {
+                // An RRSIG takes its owner and TTL from the RRset that it covers.
                 let covered = u16_at(rdata, 0).map(Rtype).zip(u32_at(rdata, 4));
                 let (about, ttl_s) = covered
                     .filter(|_| set.rtype() == Rtype::RRSIG)

@@ -1,4 +1,5 @@
-//! The records of a rendered zone's transfer, a name at a time, so that the first message waits for few signatures.
+//! Produces the records of a rendered zone's transfer one name at a time, so that the first message does not
+//! wait for the whole zone to be signed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,7 +16,7 @@ use crate::{
     tree::{Row, Snapshot},
 };
 
-/// What follows the first SOA of an AXFR, or the old SOA of an IXFR, up to the last SOA.
+/// Iterator over the records between the first SOA of an AXFR, or the old SOA of an IXFR, and the final SOA.
 #[derive(Debug)]
 pub(crate) struct Stream {
     zone: Rendered,
@@ -24,18 +25,19 @@ pub(crate) struct Stream {
     difference: Option<Difference>,
 }
 
-/// One condensed difference (RFC 1995, 6).
+/// The state of an IXFR that sends a single condensed difference (RFC 1995, 6).
 #[derive(Debug)]
 struct Difference {
     old: Rendered,
     names: BTreeSet<DnsName>,
-    /// The new SOA and the records added at old names. They follow all removed ones.
+    /// The new SOA and the records added to existing names. They are sent after all removed records.
     added: Option<Vec<Rr>>,
-    /// The names that the old version lacks. They are signed last, while messages go out.
+    /// Names that do not exist in the old version. They are signed last, while earlier messages are being
+    /// sent.
     new_names: Vec<DnsName>,
 }
 
-/// Whether a zone differs from its rendering, now or before `steps`.
+/// Returns whether the rendered zone differs from the stored records, either now or before `steps`.
 pub(crate) fn is_needed(tree: &Snapshot, apex: &DnsName, steps: &[Arc<Step>]) -> bool {
     let removed = steps.iter().flat_map(|step| &step.removed);
     let mut aliases = tree
@@ -46,7 +48,7 @@ pub(crate) fn is_needed(tree: &Snapshot, apex: &DnsName, steps: &[Arc<Step>]) ->
         || (tree.inputs.is_some() && aliases.any(|name| name.is_within(apex)))
 }
 
-/// The tree as it was before `steps`.
+/// Returns the tree as it was before `steps`.
 fn undo(tree: &Snapshot, steps: &[Arc<Step>]) -> Snapshot {
     type Sets = BTreeMap<(Rtype, u32), BTreeSet<Box<[u8]>>>;
     let load = |name: &DnsName| -> Sets {
@@ -88,8 +90,8 @@ impl Stream {
         }
     }
 
-    /// The changes since the serial `from`. `steps` lead from there to this version, and change neither the keys nor the SOA.
-    /// `None`: too many names differ.
+    /// Returns the changes since serial `from`, or `None` if too many names differ. `steps` must lead from
+    /// that serial to this version and must change neither the keys nor the SOA.
     pub(crate) fn changes(zone: &Rendered, soa: &Rr, from: u32, steps: &[Arc<Step>]) -> Option<Self> {
         let mut before = undo(&zone.source, steps);
         before.serial = before
@@ -110,7 +112,7 @@ impl Stream {
 }
 
 impl Difference {
-    /// Returns the removed records of a name, and notes the added ones.
+    /// Returns the records removed from `name`, and saves the added ones to be sent later.
     fn compare(&mut self, new: &Rendered, name: &DnsName) -> Result<Vec<Rr>, Unsignable> {
         let mut removed = BTreeSet::from_iter(self.old.records(name)?);
         if removed.is_empty() {

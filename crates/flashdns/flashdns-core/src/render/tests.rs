@@ -1,3 +1,5 @@
+//! Tests of zone rendering: reproducible transfers, the signature cache and signature renewal.
+
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use proptest::prelude::*;
@@ -14,7 +16,8 @@ use crate::{
 const MADE_S: u64 = 1_800_000_000;
 const EXPIRE_S: u64 = 28 * 86_400;
 
-/// Signs with a hash, and counts online and deterministic signatures.
+/// A fake signer that returns a hash. It counts online signatures (index 0) and deterministic signatures
+/// (index 1).
 #[derive(Debug, Default)]
 struct Counting([AtomicUsize; 2]);
 
@@ -43,7 +46,7 @@ fn name(text: &str) -> DnsName {
     text.parse().unwrap()
 }
 
-/// Sets given as `TTL TYPE DATA`, separated by commas.
+/// Parses comma-separated RRsets of the form `TTL TYPE DATA`.
 fn sets(text: &str) -> Vec<RrSet> {
     let set = |text: &str| {
         let words = Vec::from_iter(text.splitn(3, ' '));
@@ -86,7 +89,7 @@ fn whole(tree: &Snapshot) -> BTreeSet<Rr> {
         .collect()
 }
 
-/// As a server renders it that has just started.
+/// Renders the zone with an empty cache, as a newly started server does.
 fn from_scratch(tree: &Snapshot) -> BTreeSet<Rr> {
     let mut tree = tree.clone();
     tree.rendered = None;
@@ -127,12 +130,13 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(test_env::size(64, 256)))]
 
     #[test]
-    fn an_ixfr_from_any_version_gives_what_any_server_renders(
+    fn ixfr_from_any_version_matches_a_fresh_rendering(
         denial in prop::sample::select([&chains()[..], &[None]].concat()),
         edits in prop::collection::vec((prop::sample::select(NAMES), prop::sample::select(DATA), 0..8_u8), 1..16),
     ) {
         let mut catalog = zone(denial, Arc::default());
-        let (mut versions, mut steps) = (vec![from_scratch(&catalog.snapshot(0))], Vec::new());
+        let mut versions = vec![from_scratch(&catalog.snapshot(0))];
+        let mut steps = Vec::new();
         let soa = Rr { owner: name("z"), rtype: Rtype::SOA, ttl_s: 0, rdata: [].into() };
         for (serial, (owner, data, event)) in (1_u32..).zip(edits) {
             catalog.set_records(&name(owner), sets(data));
@@ -142,7 +146,7 @@ proptest! {
             }
             steps.push(Arc::new(catalog.take_changes(serial.into())));
             let tree = catalog.snapshot(serial);
-            // The signer may be current, part of the way, or versions behind.
+            // The background signer may be up to date, partly done, or several versions behind.
             if event % 2 == 0 {
                 tree.sign_ahead(usize::MAX, &|| event == 2);
             }

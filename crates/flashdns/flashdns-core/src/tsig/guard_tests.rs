@@ -1,4 +1,4 @@
-//! Each check that a signed request or reply has to pass.
+//! Tests of each check that a TSIG-signed request or reply must pass.
 
 use std::sync::Arc;
 
@@ -30,7 +30,7 @@ fn refusal(message: &[u8], key: Option<&Arc<Key>>, now_s: u64) -> Option<Refusal
     request.verify(key, now_s).unwrap().err()
 }
 
-/// Signs a request. Returns the server's signer, and the client's check of the replies.
+/// Signs and verifies a request. Returns the server's signer and the client's reply verifier.
 fn exchange() -> (Signer, Replies) {
     let mut client = Signer::request(key());
     let message = signed(&mut client);
@@ -149,7 +149,7 @@ fn a_reply_needs_an_unbroken_chain_of_signatures() {
         assert!(!replies.is_covered());
     }
     assert_eq!(replies.check(&unsigned(), NOW_S), Err(ReplyError::Unsigned));
-    // The server's signature does not cover the messages that were put in between.
+    // The server's signature does not cover the injected unsigned messages.
     assert_eq!(replies.check(&third, NOW_S), Err(ReplyError::Signature));
 
     let (_, mut replies) = exchange();

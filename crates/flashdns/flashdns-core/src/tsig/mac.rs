@@ -1,4 +1,5 @@
-//! HMAC with the hashes that TSIG uses. AWS-LC has no MD5, which many DHCP servers still default to.
+//! HMAC with the hash functions that TSIG uses. MD5 comes from a separate crate because AWS-LC lacks it and
+//! many DHCP servers still default to it.
 
 use aws_lc_rs::hmac as lc;
 use hmac::{Hmac, KeyInit, Mac as _};
@@ -6,7 +7,7 @@ use md5::Md5;
 
 use super::Algorithm;
 
-/// A keyed hash in progress. Clone a fresh one for each message.
+/// An HMAC computation in progress. Clone an unused instance for each message.
 #[derive(Clone)]
 pub(super) enum Mac {
     Md5(Box<Hmac<Md5>>),

@@ -1,4 +1,4 @@
-//! Each check that keeps an update from changing more than its sender meant.
+//! Tests of the checks that stop a dynamic update from changing more than its sender intended.
 
 use std::collections::BTreeMap;
 
@@ -52,7 +52,7 @@ fn soa(serial: u32) -> Vec<u8> {
     [&[0_u8, 0][..], &serial.to_be_bytes(), &[0; 16]].concat()
 }
 
-/// The records of `owner` after the changes.
+/// Returns the records of `owner` after applying `changes`.
 fn apply(owner: &str, before: &[RrSet], changes: &[Vec<u8>]) -> Vec<RrSet> {
     let mut held = BTreeMap::from([(name(owner), before.to_vec())]);
     read(&[], changes).unwrap().apply(&mut held).unwrap();
@@ -84,7 +84,7 @@ fn each_prerequisite_refuses_alone() {
             record(owner, class, rtype, &[]),
         ];
         assert_eq!(check(&prerequisites), expected, "{owner} {class} {}", rtype.0);
-        // The server reads, and checks permissions for, only the names that the update reports.
+        // The server loads and authorizes only the names that `names()` returns.
         assert!(read(&prerequisites, &[]).unwrap().names().contains(&&name(owner)));
     }
 

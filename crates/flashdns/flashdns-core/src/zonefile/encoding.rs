@@ -1,4 +1,4 @@
-//! From the bytes of a zone file to its text.
+//! Decodes the bytes of a zone file into text.
 
 use std::fmt::Write;
 
@@ -34,8 +34,9 @@ pub fn decode(bytes: &[u8]) -> Result<String, ZoneFileError> {
         EncodingError::Utf16 { line } => refused(line, "invalid UTF-16; save the file as UTF-8"),
         other => refused(1, &other.to_string()),
     })?;
-    // DOS's end-of-file mark.
+    // Strip the DOS end-of-file marker.
     text.truncate(text.trim_end_matches('\x1a').len());
+    // A file without line feeds may use bare carriage returns as line endings.
     if !text.trim_end().contains('\n') {
         text = text.replace('\r', "\n");
     }

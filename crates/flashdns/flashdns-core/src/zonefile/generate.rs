@@ -1,4 +1,4 @@
-//! The range and the templates of BIND's `$GENERATE`.
+//! Parses the range and expands the templates of BIND's `$GENERATE` directive.
 
 use crate::limits::MAX_NAME;
 
@@ -60,7 +60,7 @@ fn modified(value: u32, modifier: &str) -> Option<String> {
     })
 }
 
-/// Hexadecimal digits as labels, lowest first. The width counts the dots.
+/// Formats `value` as one hexadecimal digit per label, least significant first. `width` includes the dots.
 fn nibbles(value: i32, width: usize) -> String {
     let digits = format!("{value:x}");
     let length = width.max(2 * digits.len() - 1);

@@ -1,4 +1,4 @@
-//! Domain names as zone files spell them.
+//! Parses domain names in zone files, and warns about common mistakes.
 
 use std::{borrow::Cow, cell::Cell};
 
@@ -19,16 +19,17 @@ const DOUBLED: &str =
 pub(super) struct NameReader<'t> {
     pub(super) apex: &'t DnsName,
     pub(super) origin: DnsName,
-    /// The SOA's owner was the zone's name without its dot, so the file's author omits dots.
+    /// The SOA's owner was the zone name without a trailing dot, so the file is assumed to omit trailing
+    /// dots.
     pub(super) omits_dots: bool,
-    /// About the names read since it was last taken.
+    /// The latest warning about a parsed name. The caller takes it after parsing.
     pub(super) warning: Cell<Option<&'static str>>,
 }
 
 impl NameReader<'_> {
     /// Whether the text ends in the zone's name but not in a dot.
     pub(super) fn lacks_dot(&self, text: &str) -> bool {
-        // The first test only saves the parsing.
+        // Comparing the last label first avoids parsing most names.
         let last = text.rsplit('.').next().unwrap_or_default().as_bytes();
         self.apex
             .labels()
@@ -39,7 +40,7 @@ impl NameReader<'_> {
                 .is_ok_and(|name| name.is_within(self.apex))
     }
 
-    /// The wire form, with letters as they are.
+    /// Parses a name into wire format, preserving case.
     pub(super) fn wire(&self, token: &Token<'_>) -> Result<Vec<u8>, String> {
         let mut text = token.raw;
         if text == "@" {
@@ -70,7 +71,7 @@ impl NameReader<'_> {
         Ok(wire)
     }
 
-    /// As [`Self::wire`], for a name in a record's data, which may be outside the zone.
+    /// Like [`Self::wire`], but for a name in record data, which may be outside the zone.
     pub(super) fn target(&self, token: &Token<'_>) -> Result<Vec<u8>, String> {
         let is_dotted = token.raw.contains('.') && !token.raw.ends_with(['.', '@']);
         if self.omits_dots && is_dotted && !self.lacks_dot(token.raw) {

@@ -1,37 +1,36 @@
-//! What the reader skipped or reinterpreted, grouped by reason so that a signed zone gives a short list.
+//! Notes on the lines that the reader skipped or reinterpreted. They are grouped by reason, so that even a
+//! signed zone produces a short list.
 
 use std::collections::BTreeMap;
 
-/// Line numbers that one [`Note`] lists.
+/// Maximum number of line numbers listed in one [`Note`].
 const MAX_LINES: usize = 1000;
 
-/// What happened to the lines of a [`Note`].
+/// How the lines of a [`Note`] were treated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NoteKind {
-    /// Their records are not in the zone.
+    /// The records were not imported.
     Skipped,
-    /// Their records are in the zone, but perhaps not as the author expects.
+    /// The records were imported, but perhaps not as the author expects.
     Warning,
 }
 
-/// Lines of one file that were treated specially for one reason.
+/// A group of lines in one file that were skipped or reinterpreted for the same reason.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Note {
-    /// What happened to them.
     pub kind: NoteKind,
-    /// Why.
     pub reason: &'static str,
     /// The included file; `None` for the main file.
     pub file: Option<String>,
-    /// The first thousand of the lines.
+    /// The line numbers, limited to the first 1000.
     pub lines: Vec<usize>,
-    /// The number of lines.
+    /// The total number of lines.
     pub count: usize,
 }
 
 #[derive(Default)]
 pub(super) struct Notes<'t> {
-    /// Each note with the line that was added last.
+    /// Each note with its most recently added line, which prevents counting a line twice.
     groups: BTreeMap<(NoteKind, Option<&'t str>, &'static str), (Note, usize)>,
 }
 

@@ -1,4 +1,5 @@
-//! Interprets the entries of a zone file: directives, owners, TTLs, and the habits of other programs' exports.
+//! Interprets the entries of a zone file: directives, owners, TTLs, and the quirks of files exported by other
+//! DNS software.
 
 use std::{cell::Cell, collections::BTreeMap};
 
@@ -17,14 +18,14 @@ use crate::{
     text,
 };
 
-/// Records of a file, skipped ones included: a million, signed.
+/// Maximum number of records in a file, including skipped ones. Sized for a signed zone of a million records.
 const MAX_RECORDS: usize = 5_000_000;
-/// Records that the `$GENERATE` lines of a file may produce.
+/// Maximum number of records that the `$GENERATE` lines of a file may produce.
 const MAX_GENERATED: usize = 1_000_000;
 const MAX_INCLUDE_DEPTH: usize = 16;
 const MAX_INCLUSIONS: usize = 10_000;
 const MAX_TTL_S: u32 = i32::MAX.unsigned_abs();
-/// What Cloudflare serves for the TTL "automatic", which its exports write as 1.
+/// The TTL that Cloudflare serves for its "automatic" setting, which its exports write as 1.
 const CLOUDFLARE_AUTOMATIC_TTL_S: u32 = 300;
 const ZONEMD: Rtype = Rtype(63);
 
@@ -67,7 +68,7 @@ pub(super) fn read(
     reader.sets.finish(apex, reader.notes)
 }
 
-/// Bounds the work that `$INCLUDE` and `$GENERATE` can multiply.
+/// Resource counters that bound the work, which `$INCLUDE` and `$GENERATE` could otherwise multiply.
 #[derive(Default)]
 struct Usage {
     bytes: usize,
@@ -76,6 +77,7 @@ struct Usage {
     inclusions: usize,
 }
 
+/// Adds `more` to a usage counter, and fails if the counter then exceeds `limit`.
 fn charge(used: &mut usize, more: usize, limit: usize, what: &str, at: usize) -> Result<(), Fault> {
     *used = used.saturating_add(more);
     if *used > limit {
@@ -88,9 +90,9 @@ struct Reader<'t, 'r> {
     names: NameReader<'t>,
     includes: &'t BTreeMap<String, String>,
     rule: Rule<'r>,
-    /// Of the current entry.
+    /// Position of the current entry.
     position: Position<'t>,
-    /// The name that a line without one continues.
+    /// The most recent owner name, which a record without an owner inherits.
     owner: Option<DnsName>,
     default_ttl_s: Option<u32>,
     last_ttl_s: Option<u32>,
@@ -126,13 +128,13 @@ impl<'t> Reader<'t, '_> {
             match entry.tokens.as_slice() {
                 [first, arguments @ ..] if is_word(first, &["$INCLUDE"]) => {
                     let (included, origin) = self.include(first.at, arguments, depth).map_err(locate)?;
-                    // RFC 1035, 5.1. The default TTL is not restored, as in BIND.
-                    let outer = (
-                        std::mem::replace(&mut self.names.origin, origin),
-                        self.owner.clone(),
-                    );
+                    // The origin and owner are restored after the included file (RFC 1035, 5.1). The default
+                    // TTL is not restored, as in BIND.
+                    let outer_origin = std::mem::replace(&mut self.names.origin, origin);
+                    let outer_owner = self.owner.clone();
                     self.file(included, depth + 1)?;
-                    (self.names.origin, self.owner) = outer;
+                    self.names.origin = outer_origin;
+                    self.owner = outer_owner;
                 }
                 [first, arguments @ ..] if first.raw.starts_with('$') && !first.is_quoted => {
                     self.directive(first, arguments).map_err(locate)?;
@@ -149,7 +151,7 @@ impl<'t> Reader<'t, '_> {
         Ok(())
     }
 
-    /// The file that an `$INCLUDE` names, and its origin.
+    /// Returns the file that an `$INCLUDE` names, and the origin to read it with.
     fn include(
         &mut self,
         at: usize,
@@ -191,7 +193,8 @@ impl<'t> Reader<'t, '_> {
         let fault = |reason: &str| Err(Fault::new(first.at, reason));
         match (first.raw.to_ascii_uppercase().as_str(), arguments) {
             ("$ORIGIN", [origin]) => {
-                // BIND would append the zone's name to itself and then refuse the SOA.
+                // Accept a leading `$ORIGIN` that is the zone name without a trailing dot. BIND would append
+                // the zone name to itself and then reject the SOA.
                 if self.owner.is_none() && origin.raw.parse().as_ref() == Ok(self.names.apex) {
                     self.names.origin = self.names.apex.clone();
                 } else {
@@ -230,7 +233,7 @@ impl<'t> Reader<'t, '_> {
         let quoted = rest.iter().filter(|token| token.is_quoted).count();
         let word = |token: &Token<'_>| match (token.is_quoted, quoted) {
             (false, _) => token.raw.to_owned(),
-            // Quotes group the data of several words.
+            // A single pair of quotes only groups record data that consists of several words.
             (true, 1) => token.raw.replace("\\\"", "\""),
             (true, _) => format!("\"{}\"", token.raw),
         };
@@ -281,7 +284,8 @@ impl<'t> Reader<'t, '_> {
     fn ttl(&mut self, token: &Token<'_>, hint: &str) -> Result<u32, Fault> {
         Ok(
             match form::period(token.raw).ok_or_else(|| Fault::new(token.at, hint))? {
-                // Only where BIND would refuse the file, so that both read the same in all others.
+                // This applies only to files that BIND would reject, so every other file is read as BIND
+                // reads it.
                 1 if self.names.omits_dots && self.has_export_header => {
                     self.note(
                         NoteKind::Warning,
@@ -301,7 +305,8 @@ impl<'t> Reader<'t, '_> {
         )
     }
 
-    /// Consumes what precedes the type: TTL and class in either order, and the timestamp of Windows's scavenging.
+    /// Consumes the tokens before the type: TTL and class in either order, and the aging timestamp that
+    /// Windows DNS writes.
     fn ttl_and_class(&mut self, tokens: &mut &[Token<'_>]) -> Result<Option<u32>, Fault> {
         let mut ttl_s = None;
         let mut has_class = false;
@@ -410,7 +415,8 @@ impl<'t> Reader<'t, '_> {
         Ok(())
     }
 
-    /// BIND's rule: `$TTL`, else the last TTL that was written. An SOA with neither makes its minimum the `$TTL`.
+    /// Returns the TTL for a record without one. As in BIND, this is `$TTL`, or else the last explicit TTL.
+    /// If there is neither, an SOA's minimum field becomes the `$TTL`.
     fn implied_ttl_s(&mut self, rtype: Rtype, rdata: &[u8]) -> Option<u32> {
         if rtype == Rtype::SOA && self.default_ttl_s.or(self.last_ttl_s).is_none() {
             let minimum = u32::from_be_bytes(*rdata.last_chunk()?);
@@ -422,7 +428,7 @@ impl<'t> Reader<'t, '_> {
     fn keep(&mut self, owner: DnsName, rtype: Rtype, ttl_s: u32, rdata: Vec<u8>, at: usize) {
         let position = Position { at, ..self.position };
         let (ttl_s, differs) = self.sets.add(owner, rtype, ttl_s, rdata, position);
-        // The signatures of one name cover different RRsets.
+        // The RRSIGs of one name cover different RRsets, so their TTLs may differ.
         if rtype != Rtype::RRSIG {
             self.last_ttl_s = Some(ttl_s);
             if differs {

@@ -1,4 +1,4 @@
-//! Collects a file's records into RRsets, and checks the rules that concern several records.
+//! Collects a file's records into RRsets, and checks the rules that involve more than one record.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use crate::{
     text,
 };
 
-/// A file's name, unless it is the main file, and its text.
+/// The name and text of a zone file. The main file has no name.
 #[derive(Clone, Copy)]
 pub(super) struct Source<'t> {
     pub(super) name: Option<&'t str>,
@@ -22,7 +22,7 @@ impl Source<'_> {
     }
 }
 
-/// Where a record was written.
+/// The location of a record in its source file.
 #[derive(Clone, Copy)]
 pub(super) struct Position<'t> {
     pub(super) source: Source<'t>,
@@ -40,7 +40,7 @@ struct PartialSet<'t> {
     ttl_s: u32,
     rdatas: Vec<Box<[u8]>>,
     first: Position<'t>,
-    /// The run of lines with one owner that set the TTL.
+    /// The run that set `ttl_s`. A run is a sequence of consecutive records with the same owner.
     run: usize,
 }
 
@@ -48,12 +48,15 @@ struct PartialSet<'t> {
 pub(super) struct Collector<'t> {
     sets: BTreeMap<(DnsName, Rtype), PartialSet<'t>>,
     last_owner: Option<DnsName>,
+    /// Number of the current run of records with the same owner.
     run: usize,
 }
 
 impl<'t> Collector<'t> {
-    /// Adds a record; returns its RRset's TTL, and whether the TTLs differed. An RRset has one TTL (RFC 2181, 5.2). BIND takes
-    /// the first one in a run of lines with the same owner, and that of the last such run.
+    /// Adds a record. Returns the TTL of its RRset, and whether the record's TTL differed from the RRset's.
+    ///
+    /// An RRset has a single TTL (RFC 2181, 5.2). As in BIND, the first TTL wins within a run of records with
+    /// the same owner, and a later run overrides an earlier one.
     pub(super) fn add(
         &mut self,
         owner: DnsName,
@@ -107,6 +110,7 @@ impl<'t> Collector<'t> {
                 soa = Some(set);
                 continue;
             }
+            // A conflict is reported at the position of the owner's first RRset in type order.
             let start = match previous {
                 Some((ref name, position)) if *name == owner => position,
                 _ => previous.insert((owner.clone(), first)).1,
@@ -123,10 +127,11 @@ impl<'t> Collector<'t> {
     }
 }
 
+/// Returns an error message if the RRsets at `owner` cannot coexist. `sets` must be sorted by type.
 fn conflict(apex: &DnsName, owner: &DnsName, sets: &[RrSet]) -> Option<String> {
     let has = |rtype| sets.binary_search_by_key(&rtype, RrSet::rtype).is_ok();
     if has(Rtype::CNAME) {
-        // RFC 4035, 2.5.
+        // Only DNSSEC records may accompany a CNAME (RFC 4035, 2.5).
         let allowed = [Rtype::CNAME, Rtype::RRSIG, Rtype::NSEC];
         if owner == apex || sets.iter().any(|set| !allowed.contains(&set.rtype())) {
             return Some(format!(

@@ -1,4 +1,4 @@
-//! Building queries and reading replies with the `domain` crate, an independent reader of messages.
+//! Test helpers that build queries and parse replies. They use the `domain` crate as an independent parser.
 #![allow(
     dead_code,
     unreachable_pub,
@@ -17,7 +17,7 @@ use domain::{
 };
 use flashdns_core::{Catalog, DnsName, Outcome, RrSet, Rtype, Snapshot, Transport, answer};
 
-/// Loads a zone file; its SOA's serial becomes the snapshot's.
+/// Loads a zone file into `catalog`. Returns its SOA serial, for use as the snapshot's serial.
 pub fn load(catalog: &mut Catalog, origin: &str, text: &str) -> u32 {
     type Data = (u32, Vec<Box<[u8]>>);
     let apex: DnsName = origin.parse().unwrap();
@@ -61,14 +61,14 @@ pub fn zone(origin: &str, text: &str) -> Snapshot {
     catalog.snapshot(serial)
 }
 
-/// How a query is made.
+/// The EDNS parameters of a query.
 #[derive(Clone, Copy)]
 pub struct Edns {
     pub size: u16,
     pub version: u8,
 }
 
-/// A query in wire form. The name keeps its case.
+/// Builds a query in wire format, preserving the case of `name`.
 pub fn query(name: &str, rtype: u16, edns: Option<Edns>) -> Vec<u8> {
     let mut query = vec![0xbe, 0xef, 0x01, 0, 0, 1, 0, 0, 0, 0, 0, u8::from(edns.is_some())];
     for label in name.split('.').filter(|label| !label.is_empty()) {
@@ -86,7 +86,7 @@ pub fn query(name: &str, rtype: u16, edns: Option<Edns>) -> Vec<u8> {
     query
 }
 
-/// A reply as sorted lines of text.
+/// Formats a reply as text, with the records of each section sorted.
 pub fn show(reply: &[u8]) -> String {
     let message = Message::from_octets(reply).unwrap();
     let header = message.header();
@@ -131,7 +131,7 @@ pub fn show(reply: &[u8]) -> String {
     shown
 }
 
-/// Asks over UDP with EDNS and shows the reply.
+/// Sends a UDP query with EDNS and returns the formatted reply.
 pub fn ask(snapshot: &Snapshot, name: &str, rtype: Rtype) -> String {
     let mut reply = Vec::new();
     let query = query(

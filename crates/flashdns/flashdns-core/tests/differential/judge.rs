@@ -1,4 +1,4 @@
-//! The servers that are asked the same as we: started with all zones, asked many questions at a time.
+//! Runs NSD, Knot or BIND as a reference server for the generated zones, and sends it batches of queries.
 
 use std::{
     fmt::Write,
@@ -13,12 +13,11 @@ use test_env::wait;
 
 use crate::common::query;
 
-/// Longest wait for a server to start.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Longest wait for one reply; a lost datagram is asked for again.
+/// How long to wait for a reply before the query is treated as lost and sent again.
 const REPLY_WAIT: Duration = Duration::from_secs(3);
 const ATTEMPTS: usize = 5;
-/// Questions on their way at once: what a socket's buffer surely holds.
+/// Maximum number of outstanding queries, small enough to fit in a socket buffer.
 const IN_FLIGHT: usize = 32;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -31,6 +30,7 @@ pub enum Kind {
 impl Kind {
     pub const ALL: [Self; 3] = [Self::Nsd, Self::Knot, Self::Bind];
 
+    /// Returns the Debian package name and the path of the server binary.
     fn package(self) -> (&'static str, &'static str) {
         match self {
             Self::Nsd => ("nsd", "/usr/sbin/nsd"),
@@ -58,7 +58,8 @@ fn free_address() -> SocketAddr {
 }
 
 impl Judge {
-    /// Starts a server that serves the zones, each from `ZONEzone` in the folder; `None`: it is not installed.
+    /// Starts a server and waits until it serves all `zones`. A zone such as `z1.` is loaded from the file
+    /// `z1.zone` in the given directory. Returns `None` if the server is not installed.
     pub fn start(kind: Kind, folder: &Path, zones: &[String]) -> Option<Self> {
         let (package, program) = kind.package();
         if !Path::new(program).is_file() {
@@ -103,7 +104,7 @@ impl Judge {
         Some(judge)
     }
 
-    /// One question without patience: nobody may listen yet.
+    /// Sends one query without retrying. Returns `None` on a timeout or if the server is not listening yet.
     fn once(&self, query: &[u8]) -> Option<Vec<u8>> {
         self.socket.send(query).ok()?;
         self.receive()
@@ -123,7 +124,7 @@ impl Judge {
         }
     }
 
-    /// Replies to all the queries, in their order. The queries' ids must be their places.
+    /// Sends all queries and returns the replies in the same order. Each query's ID must equal its index.
     pub fn ask(&self, queries: &[Vec<u8>]) -> Vec<Vec<u8>> {
         let mut replies: Vec<Option<Vec<u8>>> = vec![None; queries.len()];
         for _ in 0..ATTEMPTS {
@@ -144,7 +145,7 @@ impl Judge {
             }
         }
         let all: Option<Vec<_>> = replies.into_iter().collect();
-        all.unwrap_or_else(|| panic!("{:?} is silent", self.kind))
+        all.unwrap_or_else(|| panic!("{:?} did not reply to every query", self.kind))
     }
 }
 

@@ -1,5 +1,5 @@
-//! The differences that are known, each with its reason. A reason must not explain more than it says: what
-//! it allows is checked against the zone.
+//! The accepted differences between FlashDNS and the reference servers, each with its reason. Each rule is as
+//! narrow as possible and is checked against the zone, so that it does not hide other differences.
 
 use std::collections::BTreeSet;
 
@@ -14,44 +14,43 @@ const ANY: u16 = 255;
 const SERVFAIL: u16 = 2;
 const NXDOMAIN: u16 = 3;
 const YXDOMAIN: u16 = 6;
-/// Only query names are this long.
+/// In the generated data, only query names reach this length.
 const LONG_NAME: usize = 200;
 
-/// Why a server may answer otherwise; `None`: it may not.
+/// Returns the reason why the two replies may differ, or `None` if the difference is unexplained.
 pub fn reason(kind: Kind, rtype: u16, zone: &str, ours: &Reply, theirs: &Reply) -> Option<&'static str> {
     let same = ours.agrees(theirs);
     let we = &ours.additional;
     let they = &theirs.additional;
     let as_empty = ours.answer.is_empty() == theirs.answer.is_empty();
     if rtype == ANY && ours.rcode == theirs.rcode && (theirs.tc || as_empty) {
-        return Some("ANY is answered with one record set (RFC 8482, 4.1), each server by its own choice");
+        return Some("each server chooses its own RRset to answer ANY (RFC 8482, 4.1)");
     }
     if kind != Kind::Nsd && ours.answer.iter().any(turns_into_itself) {
-        return Some("a DNAME into its own subtree is followed once, as by NSD");
+        return Some("like NSD, FlashDNS follows a DNAME into its own subtree only once");
     }
     let answers = || ours.answer.iter().chain(&theirs.answer);
     if ours.answer != theirs.answer && answers().any(|dname| is_met_again(dname, answers())) {
-        return Some(
-            "a chain that comes back to a DNAME ends for each server at its own length, here after 16 names",
-        );
+        return Some("each server has its own limit for a chain that revisits a DNAME; ours is 16 names");
     }
     if ours.tc && theirs.tc {
-        return Some("the response code of a cut reply: the rest of the chain was not looked at");
+        return Some("the response code of a truncated reply depends on how much of the chain was followed");
     }
     match kind {
         Kind::Nsd if same && ours.aa && they.is_empty() => {
             Some("NSD with minimal-responses adds addresses to referrals only")
         }
         Kind::Nsd | Kind::Knot if same && we.is_subset(they) && are_made(they.difference(we), zone) => {
-            Some("a wildcard below a zone cut makes no glue here and in BIND: that zone is not ours")
+            Some("FlashDNS and BIND synthesize no glue from a wildcard below a zone cut")
         }
         Kind::Bind if same && they.is_subset(we) && are_made(we.difference(they), zone) => {
-            Some("BIND adds no address that a wildcard makes")
+            Some("BIND adds no addresses that are synthesized from a wildcard")
         }
         Kind::Bind if same && they.is_subset(we) && are_optional(we.difference(they), ours) => {
             Some("BIND with minimal-responses adds only the glue below the cut")
         }
-        // Unless it synthesized a CNAME, which would mean that the name fits.
+        // This does not apply if Knot synthesized a CNAME for the long name, which would mean that the name
+        // fits.
         Kind::Knot
             if ours.rcode == YXDOMAIN
                 && ours.answer.is_subset(&theirs.answer)
@@ -78,7 +77,7 @@ pub fn reason(kind: Kind, rtype: u16, zone: &str, ours: &Reply, theirs: &Reply) 
                     || ours.answer == theirs.answer
                     || (theirs.tc && theirs.answer.is_subset(&ours.answer) && is_loop(&ours.answer))) =>
         {
-            Some("BIND answers a loop of aliases with SERVFAIL")
+            Some("BIND answers a CNAME loop with SERVFAIL")
         }
         Kind::Bind if rtype == ANY && ours.answer.iter().any(|(_, rtype, ..)| *rtype == DNAME) => {
             Some("BIND does not follow a DNAME for ANY")
@@ -95,7 +94,8 @@ pub fn reason(kind: Kind, rtype: u16, zone: &str, ours: &Reply, theirs: &Reply) 
     }
 }
 
-/// A chain that is truncated before its last alias has no response code yet.
+/// Returns whether their reply was truncated before the last alias of the chain, and so lacks the final
+/// response code.
 fn is_cut_before_end(ours: &Reply, theirs: &Reply) -> bool {
     let mut missing = ours.answer.difference(&theirs.answer);
     theirs.rcode == 0
@@ -103,18 +103,18 @@ fn is_cut_before_end(ours: &Reply, theirs: &Reply) -> bool {
         && missing.any(|(_, rtype, ..)| matches!(*rtype, CNAME | DNAME))
 }
 
-/// Whether the answer's chain of CNAMEs has no end.
+/// Returns whether the CNAMEs in the answer form a loop.
 fn is_loop(answer: &BTreeSet<Record>) -> bool {
     let aliases = || answer.iter().filter(|(_, rtype, ..)| *rtype == CNAME);
     aliases().next().is_some() && aliases().all(|(.., target)| aliases().any(|(owner, ..)| owner == target))
 }
 
-/// Whether a record is a DNAME whose target lies at or below its owner.
+/// Returns whether a record is a DNAME whose target is at or below its owner.
 fn turns_into_itself((owner, rtype, _, target): &Record) -> bool {
     *rtype == DNAME && target.ends_with(owner)
 }
 
-/// Whether a record is a DNAME that turned two names of the chain.
+/// Returns whether a record is a DNAME that rewrote more than one name in the chain.
 fn is_met_again<'r>((owner, rtype, ..): &Record, answers: impl Iterator<Item = &'r Record>) -> bool {
     let turned: BTreeSet<&Vec<u8>> = answers
         .filter(|(name, rtype, ..)| *rtype == CNAME && name.len() > owner.len() && name.ends_with(owner))
@@ -123,13 +123,15 @@ fn is_met_again<'r>((owner, rtype, ..): &Record, answers: impl Iterator<Item = &
     *rtype == DNAME && turned.len() > 1
 }
 
-/// Whether all records are addresses that a resolver can do without: their owners do not lie below the cut.
+/// Returns whether a resolver can do without all of `records`: the reply is authoritative, or no owner is
+/// below the zone cut.
 fn are_optional<'r>(mut records: impl Iterator<Item = &'r Record>, reply: &Reply) -> bool {
     let cuts: Vec<&Vec<u8>> = reply.authority.iter().map(|(owner, ..)| owner).collect();
     records.all(|(owner, ..)| reply.aa || !cuts.iter().any(|cut| owner.ends_with(cut)))
 }
 
-/// Whether no record's owner stands in the zone, so that only a wildcard can have made them.
+/// Returns whether none of the owners appears in the zone file, so that the records can only come from a
+/// wildcard.
 fn are_made<'r>(mut records: impl Iterator<Item = &'r Record>, zone: &str) -> bool {
     let mut lines = zone.lines();
     let origin = lines

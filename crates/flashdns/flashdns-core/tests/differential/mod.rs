@@ -1,8 +1,9 @@
-//! The same generated zones and questions to NSD, to Knot, to BIND and to us.
+//! Differential test: sends the same generated queries, for the same generated zones, to NSD, Knot, BIND and
+//! FlashDNS.
 //!
-//! Response code, AA, TC, answer, authority and additional section are compared as sets with each server. A
-//! difference fails the test unless [`known`] gives its reason. `SEED=n` repeats a run;
-//! `./test --full` compares 10 000 zones.
+//! The response code, AA, TC and the three record sections (as sets) are compared with each reference server.
+//! A difference fails the test unless [`known`] explains it. `SEED=n` repeats a run, and `./test --full`
+//! compares 10 000 zones.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -25,12 +26,12 @@ use judge::{Judge, Kind};
 use reply::Reply;
 use zones::{Random, question, zone_text};
 
-/// Zones that a run of `./test` compares: enough to find every bug of `cargo xtask mutants`.
+/// Number of zones that `./test` compares: enough to catch every mutant of `cargo xtask mutants`.
 const ZONES: usize = 400;
 const QUESTIONS: usize = 100;
-/// Kinds of differences that are shown, each with its first example.
+/// Maximum number of kinds of differences to print, each with its first example.
 const MOST_SHOWN: usize = 20;
-/// Among its queries is a chain of DNAMEs that fits our response but not Knot's.
+/// This seed generates a DNAME chain that fits in our response but not in Knot's.
 const SEED: u64 = 525_705_148;
 
 #[test]
@@ -43,7 +44,7 @@ fn equal_to_nsd_knot_and_bind() {
     let mut zones = Vec::new();
     let mut texts = Vec::new();
     for number in 0..test_env::size(ZONES, 10_000) {
-        // Some zones lie deeper, so that an apex is not always one label.
+        // Give some zones a two-label apex.
         let origin = if number % 3 == 0 {
             format!("d.z{number}.")
         } else {
@@ -51,7 +52,7 @@ fn equal_to_nsd_knot_and_bind() {
         };
         let text = zone_text(&mut random, &origin);
         std::fs::write(folder.path().join(format!("{origin}zone")), &text).unwrap();
-        // Our reader of zone files must agree with an independent one before what it read is served.
+        // Before serving the zone, check our zone file parser against an independent one.
         let mut independent = Catalog::new();
         load(&mut independent, &origin, &text);
         let zone = ZoneFile::read(&text, &origin.parse().unwrap()).unwrap();
@@ -116,7 +117,7 @@ fn equal_to_nsd_knot_and_bind() {
                         let mut shown = String::new();
                         write!(
                             shown,
-                            "SEED={seed} {name} type {rtype}\n--- we: {ours}--- {:?}: {theirs}",
+                            "SEED={seed} {name} type {rtype}\n--- FlashDNS: {ours}--- {:?}: {theirs}",
                             judge.kind
                         )
                         .unwrap();

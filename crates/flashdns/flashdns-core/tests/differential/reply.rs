@@ -1,8 +1,8 @@
-//! Replies in a form in which they can be compared: names without compression in lower case, sections as sets.
+//! Parses replies into a comparable form: names are decompressed and lowercased, and sections are sets.
 
 use std::{collections::BTreeSet, fmt};
 
-/// A record: owner, type, time to live, data. Two records that mean the same are equal.
+/// Owner, type, TTL and data of a record, normalized so that equivalent records compare equal.
 pub type Record = (Vec<u8>, u16, u32, Vec<u8>);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -13,7 +13,8 @@ pub struct Reply {
     pub answer: BTreeSet<Record>,
     pub authority: BTreeSet<Record>,
     pub additional: BTreeSet<Record>,
-    /// Version, size and flags of its OPT.
+    /// The class (UDP payload size) and TTL (extended response code, version and flags) fields of the OPT
+    /// record.
     pub edns: Option<(u16, u32)>,
 }
 
@@ -21,7 +22,8 @@ fn u16_at(message: &[u8], at: usize) -> usize {
     usize::from(u16::from_be_bytes([message[at], message[at + 1]]))
 }
 
-/// The name at a place, and what stands behind it. Pointers must point backwards.
+/// Reads a possibly compressed name. Returns it with the offset of the next field. Pointers must point
+/// backwards.
 fn name(message: &[u8], mut at: usize) -> (Vec<u8>, usize) {
     let mut name = Vec::new();
     let mut behind = None;
@@ -48,8 +50,9 @@ fn name(message: &[u8], mut at: usize) -> (Vec<u8>, usize) {
     }
 }
 
+/// Reads record data, decompressing the names in it.
 fn data(message: &[u8], rtype: u16, at: usize, end: usize) -> Vec<u8> {
-    // Bytes before the first name, and names.
+    // The number of bytes before the first name, and the number of names.
     let (before, names) = match rtype {
         2 | 5 | 12 | 39 => (0, 1),
         6 => (0, 2),
@@ -69,7 +72,7 @@ fn data(message: &[u8], rtype: u16, at: usize, end: usize) -> Vec<u8> {
 }
 
 impl Reply {
-    /// Reads a reply; panics where it is malformed, has a record twice or does not repeat the question.
+    /// Parses a reply. Panics if it is malformed or does not echo the question of `query`.
     pub fn read(message: &[u8], query: &[u8]) -> Self {
         let flags = u16_at(message, 2);
         assert_eq!(flags & 0x8000, 0x8000, "not a reply");
@@ -77,7 +80,7 @@ impl Reply {
         assert_eq!(
             message[12..question + 4],
             query[12..question + 4],
-            "the question's bytes"
+            "the reply must echo the question"
         );
         let mut at = question + 4;
         let mut reply = Self {
@@ -104,15 +107,16 @@ impl Reply {
                 }
                 let record = (owner, rtype, ttl, data(message, rtype, fixed + 10, end));
                 let set = [&mut reply.answer, &mut reply.authority, &mut reply.additional];
-                // NSD repeats records that a chain meets twice; the set is what counts.
+                // NSD repeats a record that a chain visits twice, so duplicates are ignored.
                 set.into_iter().nth(section).unwrap().insert(record);
             }
         }
-        assert_eq!(at, message.len(), "bytes behind the last record");
+        assert_eq!(at, message.len(), "trailing bytes after the last record");
         reply
     }
 
-    /// Whether they agree in all but the additional section. What a cut reply holds is up to the server.
+    /// Returns whether two replies agree, ignoring the additional section. The contents of a truncated reply
+    /// are up to the server and are ignored too.
     pub fn agrees(&self, other: &Self) -> bool {
         (self.rcode, self.tc, self.edns.is_some()) == (other.rcode, other.tc, other.edns.is_some())
             && (self.tc
@@ -121,7 +125,7 @@ impl Reply {
 }
 
 impl Reply {
-    /// In what two replies differ, in a word or two.
+    /// Returns a short summary of the fields in which two replies differ.
     pub fn differences(&self, other: &Self) -> String {
         let parts = [
             ("rcode", self.rcode != other.rcode),

@@ -1,10 +1,10 @@
-//! Random zones and questions, the same from the same seed.
+//! Generates random zones and queries, deterministically from a seed.
 
 use std::{collections::BTreeMap, fmt::Write};
 
 use crate::common::{Edns, query};
 
-/// Small numbers from a seed (SplitMix64).
+/// A seeded pseudo-random number generator (SplitMix64).
 pub struct Random(pub u64);
 
 impl Random {
@@ -24,7 +24,7 @@ impl Random {
         from[self.below(from.len())]
     }
 
-    /// A name below the zone, relative; sometimes with a wildcard label.
+    /// Returns a random relative name. With `stars`, it sometimes starts with a wildcard label.
     fn name(&mut self, stars: bool) -> String {
         let mut labels = Vec::new();
         for _ in 0..=self.below(3) {
@@ -37,8 +37,9 @@ impl Random {
     }
 }
 
-/// A zone file. Left out is what the judges refuse to load: a CNAME or DNAME beside data it does not bear, data
-/// below a DNAME; and what the RFCs leave open: a wildcard that delegates or redirects.
+/// Generates a zone file. It omits what the reference servers refuse to load: a CNAME or DNAME next to
+/// conflicting records, and data below a DNAME. It also omits wildcard NS and DNAME records, whose behaviour
+/// the RFCs leave undefined.
 pub fn zone_text(random: &mut Random, origin: &str) -> String {
     let mut names: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for _ in 0..random.below(25) + 3 {
@@ -59,7 +60,7 @@ pub fn zone_text(random: &mut Random, origin: &str) -> String {
             8 | 9 => format!("CNAME {target}"),
             _ if owner.starts_with('*') => format!("A 192.0.2.{octet}"),
             10 => format!("DNAME {target}"),
-            // A set that no datagram holds.
+            // An RRset too large for a UDP reply.
             11 if octet < 40 => (0..9).fold(String::new(), |mut all, n| {
                 let owner = if n == 0 { "" } else { &owner };
                 writeln!(all, "{owner} 300 IN TXT \"{n}{}\"", "x".repeat(200)).unwrap();
@@ -85,7 +86,7 @@ pub fn zone_text(random: &mut Random, origin: &str) -> String {
             }
         }
     }
-    // NSD loads no zone that has data below a DNAME (RFC 6672, 2.4).
+    // NSD refuses to load a zone that has data below a DNAME (RFC 6672, 2.4).
     let turning: Vec<String> = names
         .iter()
         .filter(|(_, records)| records.iter().any(|record| record.starts_with("DNAME")))
@@ -94,7 +95,7 @@ pub fn zone_text(random: &mut Random, origin: &str) -> String {
     names.retain(|owner, _| !turning.iter().any(|above| owner.ends_with(above.as_str())));
     let mut text = format!("$ORIGIN {origin}\n@ 600 IN SOA ns hostmaster 11 3600 600 86400 120\n");
     if random.below(25) == 0 {
-        // A whole zone that lives elsewhere.
+        // A DNAME at the apex redirects the whole zone.
         text += "@ 600 IN NS ns.elsewhere.test.\n@ 600 IN DNAME other.elsewhere.test.\n";
         return text;
     }
@@ -109,11 +110,11 @@ pub fn zone_text(random: &mut Random, origin: &str) -> String {
 
 const TYPES: [u16; 16] = [1, 1, 1, 1, 2, 5, 6, 15, 16, 28, 33, 39, 43, 255, 257, 65280];
 
-/// A question: its name, type and packet with the given id.
+/// Generates a query with the given ID. Returns its name, type and packet.
 pub fn question(random: &mut Random, zone: &str, id: usize) -> (String, u16, Vec<u8>) {
     let mut name = match random.below(40) {
         0..=2 => zone.to_owned(),
-        // Of the maximum length, so that any DNAME with a longer target overflows.
+        // A name of maximum length, so that any DNAME with a longer target overflows.
         3 | 4 => {
             let suffix = format!(
                 "{}.{}.{zone}",

@@ -1,4 +1,5 @@
-//! Binds the listeners' sockets, also to an address that the host does not have yet, such as a standby's virtual address.
+//! Binds the listeners' sockets. An address that the host does not have yet, such as a standby's virtual IP,
+//! can be bound too.
 
 use std::{
     io,
@@ -9,11 +10,11 @@ use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{Domain, Socket, Type};
 use tokio::net::TcpListener;
 
-/// Room for a burst of some thousand queries.
+/// Large enough for a burst of a few thousand queries.
 const RECEIVE_BUFFER: usize = 1 << 20;
 const BACKLOG: i32 = 1024;
 
-/// Binds one socket of a shared port.
+/// Binds one of several UDP sockets that share a port (`SO_REUSEPORT`).
 pub fn udp(address: SocketAddr) -> io::Result<UdpSocket> {
     let socket = Socket::new(Domain::for_address(address), Type::DGRAM, None)?;
     socket.set_reuse_port(true)?;
@@ -29,7 +30,8 @@ pub fn udp(address: SocketAddr) -> io::Result<UdpSocket> {
     Ok(socket.into())
 }
 
-/// `[::]` also takes IPv4 connections, unless one of the `others` is there for them.
+/// Binds a TCP listener. `[::]` also accepts IPv4 connections, unless `others` has an IPv4 address with the
+/// same port.
 pub fn tcp(address: SocketAddr, others: &[SocketAddr]) -> io::Result<TcpListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
     socket.set_reuse_address(true)?;
@@ -48,11 +50,11 @@ pub fn tcp(address: SocketAddr, others: &[SocketAddr]) -> io::Result<TcpListener
     TcpListener::from_std(socket.into())
 }
 
-/// Returns whether the host has the address.
+/// Binds the socket, falling back to `IP_FREEBIND`. Returns whether the host has the address.
 fn bind(socket: &Socket, address: SocketAddr) -> io::Result<bool> {
     match socket.bind(&address.into()) {
         Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {
-            // Linux applies it to IPv6 sockets too.
+            // Linux applies this option to IPv6 sockets too.
             setsockopt(socket, sockopt::IpFreebind, &true)?;
             socket.bind(&address.into()).map(|()| false)
         }

@@ -1,4 +1,5 @@
-//! The operator's own certificate for DNS over TLS and HTTPS. Its files are read again when they change.
+//! The operator's own certificate for DNS over TLS and HTTPS. Its files are reloaded periodically, so a
+//! renewal needs no restart.
 
 use std::{
     path::{Path, PathBuf},
@@ -21,7 +22,7 @@ use tokio_rustls::rustls::{
     sign::CertifiedKey,
 };
 
-/// Why the certificate for DNS over TLS and HTTPS cannot be used.
+/// An error while loading the certificate for DNS over TLS and HTTPS.
 #[derive(Debug, thiserror::Error)]
 pub enum CertificateError {
     /// A file is missing, or has no PEM item of the right kind.
@@ -29,12 +30,10 @@ pub enum CertificateError {
     File {
         /// `certificate` or `private key`.
         what: &'static str,
-        /// The file.
         path: PathBuf,
-        /// The cause.
         source: pem::Error,
     },
-    /// The key is not the certificate's, or is of an unsupported kind.
+    /// The key does not match the certificate, or its type is unsupported.
     #[error("the private key does not fit the certificate")]
     Pair(#[from] rustls::Error),
 }
@@ -49,7 +48,8 @@ pub enum ServerTls {
 impl ServerTls {
     /// Loads a certificate chain and its key, which may be in the same file.
     pub fn load(certificate: &Path, key: Option<&Path>) -> Result<Self, CertificateError> {
-        let (certificate, key) = (certificate.to_owned(), key.unwrap_or(certificate).to_owned());
+        let key = key.unwrap_or(certificate).to_owned();
+        let certificate = certificate.to_owned();
         let current = Mutex::new((Instant::now(), read(&certificate, &key)?));
         let mut config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
             .with_safe_default_protocol_versions()?
@@ -65,13 +65,14 @@ impl ServerTls {
 
     pub fn config(&self) -> Arc<ServerConfig> {
         match self {
-            // Clients need no certificate; one that is shown must be good.
+            // A client certificate is optional, but must be valid if presented.
             Self::Cluster(identity) => identity.server_config(ClientAuth::Optional),
             Self::Own(config) => config.clone(),
         }
     }
 }
 
+/// Serves the certificate from its files, reloading them at most once per [`RECHECK`].
 #[derive(Debug)]
 struct Files {
     certificate: PathBuf,

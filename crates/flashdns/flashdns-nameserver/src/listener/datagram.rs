@@ -1,4 +1,4 @@
-//! Batched UDP I/O. On a wildcard socket, each response leaves from the address that its query came to.
+//! Batched UDP I/O. On a wildcard socket, each response is sent from the address at which its query arrived.
 
 use std::{
     io::{self, IoSlice, IoSliceMut},
@@ -19,7 +19,8 @@ use nix::{
 
 /// Datagrams per system call.
 pub(super) const BATCH: usize = 32;
-/// Room for any datagram; only the pages that are written take memory. The surplus keeps the buffers in different cache sets.
+/// Large enough for any datagram; only the pages that are written use memory. The extra 128 bytes put the
+/// buffers in different CPU cache sets.
 const BUFFER: usize = (64 << 10) + 128;
 
 /// The local address of a datagram on a wildcard socket.
@@ -30,7 +31,8 @@ pub(super) enum Local {
 }
 
 impl Local {
-    /// The interface is left to the routing table, since routes may be asymmetric. A link-local address needs its own.
+    /// Extracts the local address from a control message. The interface index is cleared so that the routing
+    /// table chooses it, because routes may be asymmetric. A link-local address keeps its interface.
     fn read(message: &ControlMessageOwned) -> Option<Self> {
         match *message {
             ControlMessageOwned::Ipv4PacketInfo(info) => Some(Self::V4(in_pktinfo {
@@ -55,7 +57,7 @@ impl Local {
     }
 }
 
-/// Sends a response that was not ready within its batch.
+/// A handle for sending a response later, after its batch has been flushed.
 #[derive(Clone, Debug)]
 pub struct ReplySocket {
     pub(super) socket: Arc<UdpSocket>,
@@ -77,7 +79,8 @@ impl ReplySocket {
     }
 }
 
-/// They stay valid from call to call: all datagrams of one socket have addresses and control data of one length.
+/// Allocates the message headers for one batch. They can be reused across calls, because all datagrams of a
+/// socket have addresses and control data of the same length.
 fn headers(address: SocketAddr) -> MultiHeaders<SockaddrStorage> {
     let control = address.ip().is_unspecified().then(|| match address {
         SocketAddr::V4(_) => nix::cmsg_space!(in_pktinfo),
@@ -91,9 +94,10 @@ fn socket_address(peer: &SockaddrStorage) -> Option<SocketAddr> {
     v4.or_else(|| peer.as_sockaddr_in6().map(|v6| SocketAddr::V6((*v6).into())))
 }
 
-/// The datagrams of one system call.
+/// The datagrams received by one `recvmmsg` call.
 pub(super) struct Inbox {
     buffers: Vec<u8>,
+    /// The length, sender and local address of each datagram.
     received: Vec<(usize, Option<SocketAddr>, Option<Local>)>,
     headers: MultiHeaders<SockaddrStorage>,
 }
@@ -107,7 +111,7 @@ impl Inbox {
         }
     }
 
-    /// Waits for at least one datagram and takes those that are there.
+    /// Blocks until a datagram arrives, then reads all that are available, up to one batch.
     pub(super) fn receive(&mut self, fd: i32) -> Result<(), Errno> {
         self.received.clear();
         let mut buffers = self.buffers.chunks_exact_mut(BUFFER);
@@ -154,7 +158,7 @@ impl Outbox {
         }
     }
 
-    /// Adds the response that `write` makes, if it returns true.
+    /// Calls `write` to fill the next response buffer, and queues the response if it returns `true`.
     pub(super) fn add(
         &mut self,
         peer: SocketAddr,
@@ -167,7 +171,8 @@ impl Outbox {
         }
     }
 
-    /// Sends everything; returns the number of failures. A response that cannot be sent does not hold back the others.
+    /// Sends all queued responses and returns the number of failures. A response that cannot be sent is
+    /// skipped, so it does not block the others.
     pub(super) fn flush(&mut self, fd: i32) -> u64 {
         let mut done = 0;
         let mut failures = 0;
@@ -176,8 +181,8 @@ impl Outbox {
                 Ok(sent) if sent > 0 => done += sent,
                 Err(Errno::EINTR) => {}
                 _ => {
-                    done = done + 1;
-                    failures = failures + 1;
+                    done += 1;
+                    failures += 1;
                 }
             }
         }
@@ -186,7 +191,8 @@ impl Outbox {
         failures
     }
 
-    /// Sends the responses from `first` on, as far as they have the same source.
+    /// Sends the run of responses that starts at `first` and has the same source address. Returns how many
+    /// were sent.
     fn send_from(&mut self, fd: i32, first: usize) -> Result<usize, Errno> {
         let local = self.locals[first];
         let count = self.locals[first..]

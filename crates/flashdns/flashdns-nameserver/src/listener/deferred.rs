@@ -19,7 +19,7 @@ use crate::{
 /// Queries in progress at once. Many of them may be waiting for the same upstream response.
 const MAX_RUNNING: usize = 1024;
 
-/// Finds the answers that nobody knows yet, until the stop.
+/// Resolves each queued job in its own task and sends the reply, until shutdown.
 #[hearth_service::boxed]
 pub async fn run(
     shared: SyncArc<ServerContext>,
@@ -52,13 +52,14 @@ pub async fn run(
             if socket.send_to(&reply, client.peer).is_err() {
                 shared.metrics.send_failures.inc();
             }
-            drop((slot, place));
+            drop(slot);
+            drop(place);
             Ok(())
         });
     }
 }
 
-/// Finds out what a query needs, and writes its reply.
+/// Performs the lookup that a query is waiting for, and returns the reply.
 async fn find(shared: &ServerContext, what: What, query: &[u8], client: &Client) -> Vec<u8> {
     let forwarder = &shared.forwarder;
     let mut reply = Vec::new();

@@ -31,15 +31,14 @@ use crate::{
     listener::{certificate::ServerTls, queries},
 };
 
-/// Media type of DNS messages.
 const MESSAGE: &str = "application/dns-message";
-/// Longest query; none that may come here is longer.
+/// Maximum query size. Only updates can legitimately be larger, and they are not accepted over HTTPS.
 const MAX_QUERY: usize = 4096;
 const REFUSED: u16 = 5;
-/// How often an address that the host does not have is tried again.
+/// Interval between attempts to bind an address that the host does not have yet.
 const BIND_RETRY: Duration = Duration::from_secs(1);
 
-/// A configured address.
+/// A configured DoH address and its listener.
 #[derive(Debug)]
 pub struct Port {
     pub address: SocketAddr,
@@ -63,12 +62,14 @@ impl Port {
     }
 
     pub async fn bind_all(mut addresses: Vec<SocketAddr>) -> Result<Vec<Self>, BindError> {
+        // Bind IPv6 first, so that a dual-stack listener exists before the IPv4 addresses that it covers are
+        // tried.
         addresses.sort_by_key(SocketAddr::is_ipv4);
         let mut ports: Vec<Self> = Vec::new();
         for address in addresses {
             let dual_stack = SocketAddr::from((std::net::Ipv6Addr::UNSPECIFIED, address.port()));
             match Self::bind(address).await {
-                // That listener takes the IPv4 connections too.
+                // The dual-stack listener on `[::]` already accepts these IPv4 connections.
                 Err(error)
                     if error.source.kind() == io::ErrorKind::AddrInUse
                         && ports.iter().any(|port| port.address == dual_stack) => {}
@@ -79,7 +80,7 @@ impl Port {
     }
 }
 
-/// Answers until the stop.
+/// Waits until the address can be bound, then serves DNS over HTTPS until shutdown.
 #[hearth_service::boxed]
 pub async fn run(
     port: Port,

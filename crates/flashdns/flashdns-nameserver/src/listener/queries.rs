@@ -21,12 +21,13 @@ use crate::{
     tsig::{TsigCheck, check},
 };
 
-/// Whether a datagram is other than a plain question: signed, or a question for a transfer. A cheap look.
+/// Returns whether a datagram may be signed or may request a zone transfer. This is a cheap check that keeps
+/// plain queries on the fast path.
 pub(crate) fn is_special(query: &[u8]) -> bool {
     tsig::may_be_signed(query) || outbound::is_wanted(query)
 }
 
-/// The outcome that is counted for a reply that was written here.
+/// Derives the outcome for the metrics from a reply that has already been written to `out`.
 fn outcome(out: &[u8], rtype: Option<Rtype>) -> Outcome {
     match out.get(3) {
         Some(flags) => Outcome::Reply {
@@ -37,12 +38,12 @@ fn outcome(out: &[u8], rtype: Option<Rtype>) -> Outcome {
     }
 }
 
-/// What became of a question.
+/// The result of answering a query from the snapshot.
 pub(crate) struct QueryResult {
     pub(crate) outcome: Outcome,
-    /// The client is who it says it is.
+    /// The query had a valid cookie or TSIG signature, so it is not treated as possibly spoofed.
     pub(crate) is_proven: bool,
-    /// The addresses of this name elsewhere have to be known first, see [`complete`]: an ALIAS leads there.
+    /// An external ALIAS target and address type. The caller must resolve it and then call [`complete`].
     pub(crate) wanted: Option<(DnsName, Rtype)>,
 }
 
@@ -60,7 +61,7 @@ impl QueryResult {
     }
 }
 
-/// Answers a question again, with the addresses of the name elsewhere that were wanted.
+/// Answers a query again, now that the addresses of its external ALIAS target are known.
 pub(crate) fn complete(
     shared: &ServerContext,
     query: &[u8],
@@ -73,11 +74,13 @@ pub(crate) fn complete(
         .0
 }
 
-/// Starts a response's address records at a random one. A counter would fall in step with clients that alternate between names.
+/// Rotates a response's address records by a random amount. A counter would synchronize with clients that
+/// alternate between names.
 pub(crate) fn rotate(response: &mut [u8]) {
     thread_local!(static STATE: Cell<u64> = Cell::new(RandomState::new().hash_one(0)));
     rotate_addresses(response, || {
-        // Knuth's linear congruential generator, whose high bits are the good ones.
+        // Knuth's linear congruential generator. Only its high bits are used, because the low bits have short
+        // periods.
         STATE.set(
             STATE
                 .get()
@@ -88,7 +91,7 @@ pub(crate) fn rotate(response: &mut [u8]) {
     });
 }
 
-/// The snapshot, secrets and time for the queries of one system call.
+/// The snapshot, cookie secrets and time, loaded once for a batch of queries.
 pub(crate) struct Answerer<'a> {
     shared: &'a ServerContext,
     snapshot: Guard<Arc<Snapshot>>,
@@ -114,7 +117,7 @@ impl<'a> Answerer<'a> {
         self.snapshot.prefetch(queries);
     }
 
-    /// Answers an ordinary query that may be signed; the response then is too.
+    /// Answers an ordinary query. If it has a TSIG signature, verifies it and signs the response.
     pub(crate) fn answer(&self, query: &[u8], client: &Client, out: &mut Vec<u8>) -> QueryResult {
         let place = OnceCell::new();
         let (outcome, is_proven) = self.verified(query, client, Elsewhere::Wanted(&place), out);
@@ -148,7 +151,7 @@ impl<'a> Answerer<'a> {
                 if outcome != Outcome::Silence {
                     signer.sign(out, self.now_s);
                 }
-                // Nobody else has the key.
+                // A valid signature proves that the client holds the key.
                 (outcome, true)
             }
         }
@@ -183,7 +186,7 @@ impl<'a> Answerer<'a> {
         result
     }
 
-    /// Answers a datagram that [`is_special`].
+    /// Answers a datagram for which [`is_special`] returned `true`.
     pub(crate) fn special(&self, query: &[u8], client: &Client, out: &mut Vec<u8>) -> QueryResult {
         if !outbound::is_wanted(query) {
             return self.answer(query, client, out);

@@ -17,7 +17,7 @@ use crate::{
     network::{Network, NetworkTextError},
 };
 
-/// Tables with a lock each. A client network is always in the same one.
+/// Number of separately locked tables. A client network always maps to the same table.
 const SHARDS: usize = 8;
 
 #[derive(Debug)]
@@ -28,7 +28,7 @@ pub struct RateLimiter {
 }
 
 impl RateLimiter {
-    /// `None`: there is no limit.
+    /// Returns `None` if rate limiting is disabled.
     pub fn new(config: &ResponseRateConfig) -> Result<Option<Self>, NetworkTextError> {
         let exempt = config.exempt()?;
         let random = RandomState::new();
@@ -43,6 +43,7 @@ impl RateLimiter {
         }))
     }
 
+    /// Counts a response to `client` and decides whether to send, truncate or drop it.
     pub(super) fn count(&self, client: IpAddr, outcome: Outcome) -> Verdict {
         let kind = match outcome {
             Outcome::Silence => return Verdict::Send,
@@ -53,6 +54,7 @@ impl RateLimiter {
         if self.exempt.iter().any(|network| network.contains(client)) {
             return Verdict::Send;
         }
+        // Choose the shard from bytes within the /24 or /56 prefix that the limit applies to.
         let network_byte = match client {
             IpAddr::V4(v4) => v4.octets()[2],
             IpAddr::V6(v6) => v6.octets()[3] ^ v6.octets()[5],
@@ -60,7 +62,7 @@ impl RateLimiter {
         let mut limiter = self.shards[usize::from(network_byte) % SHARDS]
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        // Under the lock, so that the table never sees the time go back.
+        // Read the clock under the lock, so that the table never sees time go backwards.
         let [.., a, b, c, d] = self.start.elapsed().as_millis().to_be_bytes();
         limiter.count(client, kind, u32::from_be_bytes([a, b, c, d]))
     }

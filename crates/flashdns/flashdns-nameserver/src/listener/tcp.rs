@@ -29,26 +29,25 @@ use crate::{
     update_queue,
 };
 
-/// Open connections in the process.
+/// Maximum number of open connections per listener.
 const MAX_CONNECTIONS: usize = 1024;
-/// Longest that making a TLS session may take.
 const HANDSHAKE: Duration = Duration::from_secs(5);
-/// Names of the protocol that a TLS client may offer (RFC 7858 asks for none; this one is registered).
+/// The registered ALPN identifier of DNS over TLS. RFC 7858 does not require clients to offer one.
 const ALPN: &[u8] = b"dot";
-/// Open connections of one client address.
+/// Maximum number of open connections per client address.
 const MAX_PER_CLIENT: usize = 128;
-/// A connection is closed this long after its last complete query, however it trickles.
+/// A connection is closed this long after its last complete query. Partial data does not reset the timer.
 const IDLE: Duration = Duration::from_secs(10);
-/// A client that does not take its replies for this long is dropped.
+/// A client that does not read its replies for this long is disconnected.
 const WRITE_DEADLINE: Duration = Duration::from_secs(5);
-/// Longest query but for updates; a frame that announces more ends the connection.
+/// Maximum size of any message other than an update. A longer length prefix closes the connection.
 const MAX_QUERY: usize = 4096;
-/// Replies are written once this many bytes have gathered, or nothing is left to answer.
+/// Replies are written once this many bytes are buffered, or when no query is left to answer.
 const FLUSH_AT: usize = 64 * 1024;
-/// Pause after a failed accept, so that a lack of file descriptors does not spin.
+/// Delay after a failed accept, which prevents a busy loop when file descriptors run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// Accepts connections until the stop; with a certificate they are in TLS.
+/// Accepts connections until shutdown. If `tls` is set, they use DNS over TLS.
 #[hearth_service::boxed]
 pub async fn run(
     listener: TcpListener,
@@ -79,7 +78,7 @@ pub async fn run(
         let tls = tls.clone();
         tasks.spawn("dns-tcp-connection", Kind::Background, async move {
             shared.metrics.connections.inc();
-            // How a connection ends is the client's doing and worth no more than a debug line.
+            // Connection errors are caused by clients, so they are logged only at debug level.
             let ended = tokio::select! {
                 () = stop.stopping() => Ok(()),
                 ended = begin(stream, tls.as_ref(), &shared, (remote, place)) => ended,
@@ -112,7 +111,8 @@ async fn begin(
     converse(stream, shared, Client::new(peer, Protocol::Dot), place).await
 }
 
-/// Reads the PROXY header of an agent or a proxy, if there is one. What came behind it stays in `input`.
+/// Reads the PROXY header of an agent or a proxy, if there is one, and returns the client that it names. Any
+/// bytes after the header remain in `input`.
 async fn origin(
     stream: &mut (impl AsyncRead + Unpin),
     input: &mut Vec<u8>,
@@ -145,6 +145,7 @@ async fn read(
     read.map_err(|_| io::ErrorKind::TimedOut)?
 }
 
+/// Answers the messages of one connection until the client closes it or it times out.
 async fn converse<S>(mut stream: S, shared: &ServerContext, client: Client, place: Place) -> io::Result<()>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send,
@@ -167,7 +168,7 @@ where
         let mut used = 0;
         let mut answered_count = 0_usize;
         let mut is_over = false;
-        // Dropped before anything that waits, so that the next query sees the current zones.
+        // The answerer is dropped before every await, so that the next query sees the current snapshot.
         let mut answerer = None;
         while let Some(frame) = frame(input.get(used..).unwrap_or(&[]))? {
             used += 2 + frame.len();
@@ -223,7 +224,7 @@ where
                     output.extend(length.to_be_bytes());
                     output.extend_from_slice(&reply);
                 }
-                // Not a query: nothing sensible follows on this connection.
+                // The message was not a query, so the rest of the stream cannot be trusted.
                 _ => {
                     is_over = true;
                     break;
@@ -249,13 +250,15 @@ where
     }
 }
 
-/// The first complete query in `input`, without its length; an error when it is longer than allowed.
+/// Returns the first complete message in `input`, without its length prefix. Fails if the message is longer
+/// than allowed.
 fn frame(input: &[u8]) -> io::Result<Option<&[u8]>> {
     let Some((length, rest)) = input.split_first_chunk() else {
         return Ok(None);
     };
     let length = usize::from(u16::from_be_bytes(*length));
-    // Updates may be as long as a frame can be; that it is one stands in its third byte.
+    // Updates may use the full frame size. The opcode is in the third byte; until it arrives, assume an
+    // update.
     let is_update = rest.get(2).is_none_or(|flags| flags & 0x78 == 0x28);
     if length > MAX_QUERY && !is_update {
         return Err(io::Error::other("a query is longer than allowed"));
@@ -283,6 +286,6 @@ async fn flush(stream: &mut (impl AsyncWrite + Unpin), output: &mut Vec<u8>) -> 
 
 async fn write(stream: &mut (impl AsyncWrite + Unpin), output: &[u8]) -> io::Result<()> {
     stream.write_all(output).await?;
-    // A TLS session holds back what it can.
+    // A TLS stream buffers writes until it is flushed.
     stream.flush().await
 }

@@ -1,4 +1,4 @@
-//! DNS over UDP: one thread per socket, many datagrams per system call, no timer.
+//! DNS over UDP, with one thread per socket, many datagrams per system call, and no timers.
 //!
 //! The kernel spreads clients over the sockets of one port (`SO_REUSEPORT`). A thread blocks in `recvmmsg`, answers the
 //! whole batch and sends the responses with one `sendmmsg`.
@@ -32,7 +32,7 @@ use crate::{
     update_queue::{self, UpdateOutcome},
 };
 
-/// Answers on `socket` from a thread of its own until the stop.
+/// Serves `socket` on a dedicated thread until shutdown.
 #[hearth_service::boxed]
 pub async fn run(socket: UdpSocket, shared: SyncArc<ServerContext>, tasks: Tasks) -> Result<(), TaskError> {
     let socket = Arc::new(socket);
@@ -43,7 +43,7 @@ pub async fn run(socket: UdpSocket, shared: SyncArc<ServerContext>, tasks: Tasks
         let stop = stop.clone();
         let body = move || {
             let result = serve(&socket, &shared, &stop);
-            // Nobody listens only when the process ends.
+            // The receiver is gone only when the process is exiting.
             let _ = ended.send(result);
         };
         std::thread::Builder::new()
@@ -66,7 +66,8 @@ pub async fn run(socket: UdpSocket, shared: SyncArc<ServerContext>, tasks: Tasks
     }
 }
 
-/// Wakes a thread out of `recvmmsg`. Linux reports that the socket is not connected and wakes it all the same.
+/// Wakes the thread that is blocked in `recvmmsg`. On Linux, `shutdown` fails with `ENOTCONN` but still wakes
+/// it.
 fn wake(socket: &UdpSocket) {
     let _ = socket2::SockRef::from(socket).shutdown(Shutdown::Both);
 }
@@ -87,7 +88,7 @@ fn serve(socket: &Arc<UdpSocket>, shared: &ServerContext, stop: &AtomicBool) -> 
         }
         match received {
             Ok(()) => {}
-            // Interrupted, or the kernel is short of memory for a moment.
+            // Transient errors, such as an interrupt or a brief shortage of kernel memory.
             Err(Errno::EINTR | Errno::EAGAIN | Errno::ENOBUFS | Errno::ENOMEM | Errno::ECONNREFUSED) => {
                 continue;
             }
@@ -112,7 +113,7 @@ fn serve(socket: &Arc<UdpSocket>, shared: &ServerContext, stop: &AtomicBool) -> 
     }
 }
 
-/// What one datagram is answered with.
+/// The context for handling one datagram.
 struct Exchange<'a> {
     shared: &'a ServerContext,
     socket: &'a ReplySocket,
@@ -120,7 +121,7 @@ struct Exchange<'a> {
 }
 
 impl Exchange<'_> {
-    /// Writes the reply to a datagram; `false`: there is none, or not yet.
+    /// Writes the reply to a datagram. Returns `false` if there is no reply, or if it will be sent later.
     fn reply(&self, from: SocketAddr, datagram: &[u8], reply: &mut Vec<u8>) -> bool {
         let Some((client, query)) = Client::of_datagram(
             from,
@@ -141,6 +142,8 @@ impl Exchange<'_> {
         is_ready
     }
 
+    /// Dispatches a message by kind and applies response rate limiting. Returns whether `reply` should be
+    /// sent now.
     fn react(&self, client: Client, query: &[u8], reply: &mut Vec<u8>) -> bool {
         let Self { shared, socket, .. } = self;
         if is_update(query) {
@@ -172,8 +175,8 @@ impl Exchange<'_> {
                     .queue(What::Alias(name, rtype), query, socket, client);
                 return false;
             } else {
-                // A stranger's address may be forged: over TCP it is not. Else forged ones could take all places, and what is sent
-                // later is not rate-limited.
+                // The source address may be spoofed, so make the client retry over TCP. Otherwise spoofed
+                // queries could fill the forwarding queue, and deferred replies are not rate-limited.
                 truncated(query, reply);
                 outcome = Outcome::Reply {
                     rcode: 0,
@@ -188,7 +191,7 @@ impl Exchange<'_> {
         if is_proven {
             shared.metrics.cookies_good.inc();
         } else if client.guest.is_none()
-            // A guest's node knows where it is.
+            // Guests are exempt, because their node vouches for the source.
 && let Some(limiter) = &shared.response_rate
         {
             let count = |outcome| {

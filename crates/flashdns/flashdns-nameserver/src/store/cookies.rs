@@ -1,12 +1,13 @@
 //! DNS cookie secrets: one rotating set for all servers, stored in Chainfire.
 //!
 //! ```text
-//! /flashdns/v1/cookies   JSON: sealed secrets, oldest first, with the second each was made (StoredSecrets)
+//! /flashdns/v1/cookies   JSON (StoredSecrets): sealed secrets with their creation times, oldest first
 //!
-//!   made ── 5 minutes: known everywhere, not used ── a day: used ── until two newer ones stand behind it: known
+//!   created ──> accepted only (5 minutes) ──> issues cookies (a day) ──> accepted only (until 3 newer exist)
 //! ```
-//! Every server checks hourly and adds a secret if the newest is older than a day. Without a seal key a server uses its own
-//! in-memory secret: its cookies are valid, but only on that server.
+//!
+//! Every server checks hourly and adds a secret if the newest is older than a day. Without a seal key, a
+//! server uses its own in-memory secret, so its cookies are valid only on that server.
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
@@ -22,20 +23,19 @@ use serde::{Deserialize, Serialize};
 
 use crate::store::record::{self, RecordError};
 
-/// Where the secrets stand.
+/// The Chainfire key of the secrets.
 pub(crate) const KEY: &str = "/flashdns/v1/cookies";
 const VERSION: u32 = 1;
 const FORMAT: Format = Format::new("the DNS cookie secret", VERSION);
 const PURPOSE: &str = "flashdns cookies";
-/// A secret is used this long after it was made: by then every server has it.
+/// Delay between creating a secret and issuing cookies with it, so that every server has received it.
 const SPREAD_S: u64 = 300;
 /// The newest secret is replaced when it is older than this.
 const LIFETIME_S: u64 = 86_400;
-/// Secrets that are kept: to come, in use, before.
+/// Number of stored secrets: the next, the current and the previous one.
 const KEPT: usize = 3;
-/// How often a server looks.
 const LOOK: Duration = Duration::from_secs(3600);
-/// How soon it looks again when the store did not answer.
+/// Delay before retrying after a failed check.
 const LOOK_AGAIN: Duration = Duration::from_secs(10);
 
 #[derive(Serialize, Deserialize)]
@@ -49,15 +49,15 @@ struct StoredSecrets {
 #[serde(deny_unknown_fields)]
 struct StoredSecret {
     made_s: u64,
-    /// Sealed, in hexadecimal digits.
+    /// The sealed secret, hex-encoded.
     secret: String,
 }
 
-/// The secrets that are known, oldest first; never empty.
+/// The decrypted secrets with their creation times, oldest first. Never empty.
 #[derive(Clone, Debug)]
 pub struct Secrets(Vec<(u64, Secret)>);
 
-/// Why stored secrets cannot be used.
+/// An error while parsing or decrypting the stored secrets.
 #[derive(Debug, thiserror::Error)]
 pub enum SecretsError {
     #[error("the value does not hold cookie secrets")]
@@ -73,7 +73,7 @@ pub enum SecretsError {
 }
 
 impl Secrets {
-    /// A secret of this process only.
+    /// Generates a secret that only this process knows.
     pub fn own() -> Result<Self, std::io::Error> {
         let mut secret = [0; 16];
         rand::fill(&mut secret).map_err(|_| std::io::Error::other("no randomness"))?;
@@ -97,7 +97,7 @@ impl Secrets {
         Ok(Self(secrets))
     }
 
-    /// The secret to make cookies with, and the others.
+    /// Returns the secret that issues cookies at `now_s`, and the other secrets that are still accepted.
     pub fn at(&self, now_s: u64) -> (Secret, Vec<Secret>) {
         let known_everywhere = |(made_s, _): &&(u64, Secret)| made_s + SPREAD_S <= now_s;
         let current = self.0.iter().rev().find(known_everywhere).or(self.0.first());
@@ -118,7 +118,7 @@ pub(crate) fn for_client((current, others): &(Secret, Vec<Secret>), client: IpAd
     })
 }
 
-/// Keeps the stored secrets young until the stop.
+/// Rotates the stored secrets periodically, until shutdown.
 #[hearth_service::boxed]
 pub async fn keep(client: Client, sealer: Arc<Sealer>, tasks: Tasks) -> Result<(), TaskError> {
     loop {
@@ -136,7 +136,8 @@ pub async fn keep(client: Client, sealer: Arc<Sealer>, tasks: Tasks) -> Result<(
     }
 }
 
-/// Adds a secret when the newest one is old.
+/// Adds a secret if the newest one has reached its lifetime. Never overwrites a value written in a newer
+/// format.
 async fn roll(client: &Client, sealer: &Sealer, now_s: u64) -> Result<(), TaskError> {
     let found = client.get(KEY).await?;
     if let Some(kv) = &found
@@ -144,7 +145,7 @@ async fn roll(client: &Client, sealer: &Sealer, now_s: u64) -> Result<(), TaskEr
     {
         return Err(newer.into());
     }
-    // Anything else that cannot be read is replaced: a cookie that is not known any more costs its client one question.
+    // Any other unreadable value is replaced. An invalidated cookie costs its client only one extra query.
     let usable = found
         .as_ref()
         .filter(|kv| Secrets::parse(Some(sealer), &kv.value).is_ok());
@@ -160,7 +161,8 @@ async fn roll(client: &Client, sealer: &Sealer, now_s: u64) -> Result<(), TaskEr
     rand::fill(&mut secret).map_err(|_| "no randomness")?;
     let sealed = sealer.seal(PURPOSE.as_bytes(), &secret).ok_or("no randomness")?;
     secrets.push(StoredSecret {
-        // The first one is used at once: there is nothing that a server could know instead.
+        // Backdate the first secret so that it is used at once, because there is no older one to use
+        // meanwhile.
         made_s: if secrets.is_empty() {
             now_s.saturating_sub(SPREAD_S)
         } else {
@@ -174,7 +176,8 @@ async fn roll(client: &Client, sealer: &Sealer, now_s: u64) -> Result<(), TaskEr
         secrets,
     })?;
     let unchanged = Compare::mod_revision(KEY).equal(found.map_or(0, |kv| kv.mod_revision));
-    // Losing the race is fine: the winner's secret comes by the watch.
+    // The comparison lets only one of several racing servers add a secret. The others receive it through the
+    // watch.
     client
         .txn(Txn::new().when([unchanged]).then([Op::put(KEY, value)]))
         .await?;
@@ -182,7 +185,7 @@ async fn roll(client: &Client, sealer: &Sealer, now_s: u64) -> Result<(), TaskEr
     Ok(())
 }
 
-/// Where everybody reads the secrets.
+/// The current secrets, shared with the listeners.
 pub type SharedSecrets = Arc<ArcSwap<Secrets>>;
 
 #[cfg(test)]

@@ -1,9 +1,12 @@
-//! FlashDNS's entries in Chainfire as a packed, ordered map: about fifty bytes per entry, and clones share their pages.
+//! A compact, ordered map of FlashDNS's Chainfire entries. It takes about fifty bytes per entry, and clones
+//! share their pages.
 //!
 //! ```text
-//!   first key ──> page: row, row, ...      a row has of key and value only what differs from the row before
+//!   first key ──> page: row, row, ...
 //! ```
-//! An edit rewrites one page. Pages are saved to disk unchanged (see `persist`).
+//!
+//! Rows are prefix-compressed: each stores only the suffix of its key and of its value that differs from the
+//! previous row. An edit rewrites one page. Pages are saved to disk unchanged (see `persist`).
 
 use std::{
     collections::BTreeMap,
@@ -13,12 +16,13 @@ use std::{
 use bytes::Bytes;
 use prost::Message;
 
-/// Entries of a page that is filled in order. One that is edited is cut in two at twice as many.
+/// Target number of entries per page when loading in key order. An edited page is split when it reaches twice
+/// this number.
 const PAGE_ENTRIES: usize = 32;
-/// The same for bytes of values.
+/// Target size of a page's values, applied in the same way as [`PAGE_ENTRIES`].
 const PAGE_BYTES: usize = 16 << 10;
 
-/// A pair as it stands in the store.
+/// A key-value pair from Chainfire.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
     pub key: Bytes,
@@ -28,12 +32,13 @@ pub struct Entry {
 
 #[derive(Message)]
 struct Page {
-    /// Four for each row: bytes that its key shares with the key before, bytes of its own, and the same for its value.
+    /// Four lengths per row: the key prefix shared with the previous row, the key suffix, and the same two
+    /// for the value.
     #[prost(uint64, repeated, tag = "1")]
     lengths: Vec<u64>,
     #[prost(int64, repeated, tag = "2")]
     revisions: Vec<i64>,
-    /// The rows' own bytes.
+    /// The concatenated key and value suffixes of all rows.
     #[prost(bytes = "vec", tag = "3")]
     text: Vec<u8>,
 }
@@ -54,7 +59,7 @@ fn pack(entries: &[Entry]) -> Bytes {
     page.encode_to_vec().into()
 }
 
-/// The first entries of a page, which share one buffer; `None`: it is no page.
+/// Decodes up to `limit` entries of a page into one shared buffer. Returns `None` if the page is malformed.
 fn unpack(page: &[u8], limit: usize) -> Option<Vec<Entry>> {
     let page = Page::decode(page).ok()?;
     let mut text = page.text.as_slice();
@@ -83,23 +88,25 @@ fn unpack(page: &[u8], limit: usize) -> Option<Vec<Entry>> {
     Some(entries.collect())
 }
 
-/// A page in memory was packed here, or came from a file with a checksum.
+/// Decodes a whole page. Errors are not expected, because every page was either packed by this process or
+/// read from a checksummed file.
 fn entries_of(page: &Bytes) -> Vec<Entry> {
     unpack(page, usize::MAX).unwrap_or_default()
 }
 
-/// Whether entries are enough for so many pages.
+/// Returns whether `entries` fill at least `pages` pages, by count or by size.
 fn fill(entries: &[Entry], pages: usize) -> bool {
     let bytes: usize = entries.iter().map(|entry| entry.value.len()).sum();
     entries.len() >= pages * PAGE_ENTRIES || bytes >= pages * PAGE_BYTES
 }
 
-/// Entries in the order of their keys.
+/// Entries in key order, stored as a map from each page's first key to the packed page.
 #[derive(Clone, Default)]
 pub struct Entries(BTreeMap<Bytes, Bytes>);
 
 impl Entries {
-    /// Takes back what [`Entries::pages`] gave; `None`: that is something else.
+    /// Rebuilds the map from the output of [`Entries::pages`]. Returns `None` if a page's first entry cannot
+    /// be decoded.
     pub(crate) fn of_pages(pages: Vec<Bytes>) -> Option<Self> {
         let keyed = |page: Bytes| Some((Bytes::copy_from_slice(&unpack(&page, 1)?.first()?.key), page));
         pages.into_iter().map(keyed).collect::<Option<_>>().map(Self)
@@ -109,7 +116,7 @@ impl Entries {
         self.0.values()
     }
 
-    /// The page in which a key is or would be, under its first key.
+    /// Returns the first key and the contents of the page that holds `key`, or would hold it.
     fn page_of(&self, key: &[u8]) -> Option<(&Bytes, &Bytes)> {
         let mut before = self.0.range::<[u8], _>((Unbounded, Included(key)));
         before.next_back().or_else(|| self.0.first_key_value())
@@ -123,7 +130,7 @@ impl Entries {
         self.0.values().flat_map(entries_of)
     }
 
-    /// Those whose keys begin with a prefix.
+    /// Returns the entries whose keys start with `prefix`.
     pub(crate) fn within(&self, prefix: &[u8]) -> impl Iterator<Item = Entry> {
         let first = self.page_of(prefix).map_or(prefix, |(first, _)| first);
         let pages = self.0.range::<[u8], _>((Included(first), Unbounded));
@@ -133,7 +140,8 @@ impl Entries {
             .take_while(|entry| entry.key.starts_with(prefix))
     }
 
-    /// All others. Pages that lie wholly within the prefix are not unpacked.
+    /// Returns the entries whose keys do not start with `prefix`. Pages that lie entirely within the prefix
+    /// are not unpacked.
     pub(crate) fn outside(&self, prefix: &[u8]) -> impl Iterator<Item = Entry> {
         let is_next_within = self
             .0
@@ -153,7 +161,7 @@ impl Entries {
         self.replace(&entry.key.clone(), Some(entry));
     }
 
-    /// Puts an entry, or none, at its key; the one that was there.
+    /// Stores `entry` at `key`, or removes the key if `entry` is `None`. Returns the previous entry.
     pub fn replace(&mut self, key: &[u8], entry: Option<Entry>) -> Option<Entry> {
         let first = self.page_of(key).map(|(first, _)| first.clone());
         let page = first.and_then(|first| self.0.remove(&first));
@@ -170,14 +178,14 @@ impl Entries {
 
     fn add_page(&mut self, entries: &[Entry]) {
         if let Some(first) = entries.first() {
-            // A copy: the key may be a slice of a whole answer of the store.
+            // Copy the key, because it may be a slice that would keep a whole Chainfire response in memory.
             self.0.insert(Bytes::copy_from_slice(&first.key), pack(entries));
         }
     }
 }
 
 impl Extend<Entry> for Entries {
-    /// Quick for entries that come in order, behind all that are there.
+    /// Fast for entries that arrive in key order and sort after all existing ones.
     fn extend<I: IntoIterator<Item = Entry>>(&mut self, entries: I) {
         let last = self
             .0
@@ -241,7 +249,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(32))]
 
         #[test]
-        fn it_is_a_map_whose_clones_stay_as_they_were(
+        fn behaves_like_a_map_and_clones_are_unaffected_by_edits(
             mut first in vec("[a-d]{0,5}", 0..200),
             is_sorted: bool,
             edits in vec(("[a-d]{0,5}", option::of(prop_oneof![30 => 0..9_usize, 1 => Just(5000)])), 0..300),
@@ -251,7 +259,8 @@ mod tests {
             }
             let mut model: BTreeMap<_, _> = first.iter().map(|key| (key.clone(), entry(key, 1))).collect();
             let mut entries: Entries = first.iter().map(|key| entry(key, 1)).collect();
-            let (clone, then) = (entries.clone(), model.clone());
+            let snapshot = entries.clone();
+            let snapshot_model = model.clone();
             for (key, length) in edits {
                 let new = length.map(|length| entry(&key, length));
                 prop_assert_eq!(entries.replace(key.as_bytes(), new.clone()), model.remove(&key));
@@ -261,7 +270,7 @@ mod tests {
                 prop_assert!(entries.within(key.as_bytes()).eq(within.cloned()));
             }
             prop_assert!(Entries::of_pages(entries.pages().cloned().collect()).unwrap().iter().eq(model.into_values()));
-            prop_assert!(clone.iter().eq(then.into_values()));
+            prop_assert!(snapshot.iter().eq(snapshot_model.into_values()));
         }
     }
 

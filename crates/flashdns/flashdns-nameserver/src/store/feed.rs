@@ -1,13 +1,15 @@
-//! Watches Chainfire for the state task: the contents of an hour ago, every change since, then live changes.
+//! Watches Chainfire and feeds the state task: first the contents as of an hour ago, then every change since,
+//! then live changes.
 //!
 //! ```text
-//!   list ── watch from an hour ago ── undo ──> as it was then ── every change in its order ──> now ── watch on
+//!   list ── watch from an hour ago ── undo changes ──> past contents ── replay in order ──> present ── keep watching
 //! ```
-//! Replaying the last hour gives every server the same IXFR journal, whenever it was started (see `replay`). If the watch
-//! cannot resume, the feed starts over.
 //!
-//! The two sources (records and VM names) are watched separately. A change waits briefly until the other source has reached
-//! its revision.
+//! Replaying the last hour gives every server the same IXFR journal, regardless of when it was started (see
+//! `replay`). If the watch cannot resume, the feed starts over.
+//!
+//! The two sources (records and VM names) are watched separately. A change waits briefly until the other
+//! source has reached its revision.
 
 use std::time::{Duration, Instant};
 
@@ -30,25 +32,28 @@ use crate::store::{
     state_task::Event,
 };
 
-/// Pause after the store could not be reached; doubles up to [`MAX_PAUSE`].
+/// Initial delay after a Chainfire error. It doubles up to [`MAX_PAUSE`].
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
 const MAX_PAUSE: Duration = Duration::from_secs(2);
-/// A watch that says nothing for this long is asked for a sign of life; without one in the same time again the
-/// source counts as lost. (A watcher resumes broken streams silently, so an outage shows in nothing else.)
+/// A watch that is idle for this long is sent a progress request. After twice this time without a response,
+/// the source counts as disconnected. This is the only way to detect an outage, because a watcher resumes
+/// broken streams silently.
 const QUIET: Duration = Duration::from_secs(5);
-/// While the past is read, a watch that says nothing for this long is asked whether that was all. (An etcd before 3.4.25
-/// says yes although there is more, until it has looked after new watchers; it does so ten times a second.)
+/// During catch-up, a watch that is idle for this long is sent a progress request to learn whether it has
+/// delivered everything. The delay is needed because etcd before 3.4.25 reports progress too early, until it
+/// has synced new watchers, which it does every 100 ms.
 const SETTLED: Duration = Duration::from_millis(200);
-/// Longest that reading the past may take; then the server begins with the present.
+/// Time limit for catching up. After it, the server starts from the current contents without history.
 const MAX_CATCH_UP: Duration = Duration::from_secs(10);
-/// Revisions that are looked back at most.
+/// Maximum number of past revisions to replay.
 const LOOK_BACK: i64 = 50_000;
-/// Bytes of changes that are looked back at most: who edits a zone could else fill the memory of servers that start.
+/// Maximum size of the past changes to replay. Without it, a user who edits a zone could exhaust the memory
+/// of starting servers.
 const MAX_PAST: usize = 64 << 20;
-/// Deletions that come together are marked together.
+/// Delay before writing a marker key, so that a burst of changes causes only one write.
 const MARK_DELAY: Duration = Duration::from_millis(50);
 
-/// Feeds the state task for as long as the process lives.
+/// Feeds the state task until shutdown.
 #[hearth_service::boxed]
 pub async fn run(client: Client, events: mpsc::Sender<Event>, tasks: Tasks) -> Result<(), TaskError> {
     tokio::select! {
@@ -60,38 +65,39 @@ pub async fn run(client: Client, events: mpsc::Sender<Event>, tasks: Tasks) -> R
 
 async fn forever(client: &Client, events: &mpsc::Sender<Event>) {
     let mut pause = FIRST_PAUSE;
-    // When the state task has ended so does the process.
+    // The channel closes when the state task ends, which also ends the process.
     while !events.is_closed() {
         let Err(error) = once(client, events, &mut pause).await else {
             continue;
         };
-        // Once per outage; answers go on from what is known.
+        // Log once per outage. Queries are still answered from the last known state.
         if pause == FIRST_PAUSE {
             tracing::warn!(error = %chain(&error), "cannot watch Chainfire");
         }
-        // The loop's condition says whether anybody listens.
+        // A closed channel is detected by the loop condition.
         let _ = events.send(Event::Live([false; 2])).await;
         tokio::time::sleep(pause).await;
         pause = (pause * 2).min(MAX_PAUSE);
     }
 }
 
-/// One source as it is watched.
+/// The watch on one source, and its progress.
 struct SourceWatch {
     watcher: Watcher,
     /// Only changes after this revision are passed on.
     base: i64,
-    /// Every change up to this revision was heard.
+    /// Every change up to this revision has been received.
     known: i64,
-    /// When it last said something.
+    /// When the watch last delivered an event or a progress notification.
     heard: Instant,
-    /// When it was last asked to, and for which revision.
+    /// When progress was last requested, and for which revision.
     asked: (Instant, i64),
 }
 
 impl SourceWatch {
     fn new(client: &Client, source: Source, base: i64) -> Self {
-        // Not from `base + 1`: a watch of a future revision gets no progress responses, so a quiet store would look lost.
+        // Start at `base`, not `base + 1`. A watch on a future revision gets no progress responses, so an
+        // idle Chainfire would look disconnected.
         let options = WatchOptions::prefix(source.prefix()).from_revision(base);
         let now = Instant::now();
         Self {
@@ -113,16 +119,17 @@ impl SourceWatch {
     }
 }
 
-/// What the watches say next.
+/// The result of waiting on both watches.
 enum WatchResult {
     Events(Vec<WatchEvent>),
-    /// Nothing new, or nothing in time.
+    /// Only a progress notification arrived, or the wait timed out.
     Nothing,
-    /// The store no longer knows what comes next.
+    /// The next revision has been compacted.
     Forgotten,
 }
 
-/// Listens to both sources, at most until `deadline`. Who is silent for `quiet` is asked how far it is.
+/// Waits for the next update from either source, at most until `deadline`. Requests progress from any watch
+/// that has been idle for `quiet`.
 async fn hear(
     lines: &mut [SourceWatch; 2],
     quiet: Duration,
@@ -163,7 +170,8 @@ async fn hear(
     }
 }
 
-/// Reads the past and follows the present until something breaks. `Ok`: begin again, or nobody listens any more.
+/// Lists both sources, replays their recent history, and then follows live changes. Returns `Ok` if the feed
+/// must start over or the state task has ended.
 async fn once(client: &Client, events: &mpsc::Sender<Event>, pause: &mut Duration) -> Result<(), Error> {
     let (cluster, base) = oldest(client).await?;
     let mut now = Entries::default();
@@ -178,7 +186,8 @@ async fn once(client: &Client, events: &mpsc::Sender<Event>, pause: &mut Duratio
         return Ok(());
     };
     let mut order = Order::default();
-    // A part of the past would be taken for all of it where only deletions are missing.
+    // Do not rewind with incomplete history: if only deletions were missing, it would be mistaken for the
+    // complete history.
     let then = if is_behind(&lines, listed) {
         None
     } else {
@@ -191,7 +200,7 @@ async fn once(client: &Client, events: &mpsc::Sender<Event>, pause: &mut Duratio
         }
         None => {
             tracing::info!("recent history is unavailable in Chainfire; secondaries get full transfers");
-            // What came after the lists is told again, without what came before.
+            // Restart the watches at the list revisions, so that they deliver only later changes.
             drop(changes);
             lines = Source::ALL.map(|source| SourceWatch::new(client, source, listed[source as usize]));
             let [zones, names] = listed;
@@ -211,7 +220,8 @@ async fn once(client: &Client, events: &mpsc::Sender<Event>, pause: &mut Duratio
     follow(&mut lines, listed, order, events).await
 }
 
-/// The cluster's id, and the oldest revision that is of use and still known.
+/// Returns the cluster ID and the revision from which to replay: at most [`LOOK_BACK`] revisions back, and
+/// not compacted.
 async fn oldest(client: &Client) -> Result<(u64, i64), Error> {
     let ask = |revision| RangeRequest {
         key: SERIAL_KEY.into(),
@@ -222,7 +232,7 @@ async fn oldest(client: &Client) -> Result<(u64, i64), Error> {
     let wanted = (header.revision - LOOK_BACK).max(1);
     let base = match client.range(ask(wanted)).await {
         Ok(_) => wanted,
-        // Who watches from there is told where it could.
+        // A watch on a compacted revision reports the compaction revision.
         Err(Error::Compacted) => match timeout(QUIET, client.watch(SERIAL_KEY, wanted).next()).await {
             Ok(Ok(WatchUpdate::Compacted { revision })) => revision,
             _ => header.revision,
@@ -232,13 +242,13 @@ async fn oldest(client: &Client) -> Result<(u64, i64), Error> {
     Ok((header.cluster_id, base))
 }
 
-/// Whether a watch has yet to tell what the list of its source holds.
+/// Returns whether either watch has not yet reached the revision at which its source was listed.
 fn is_behind(lines: &[SourceWatch; 2], listed: [i64; 2]) -> bool {
     let mut both = lines.iter().zip(listed);
     both.any(|(line, listed)| line.known < listed)
 }
 
-/// Bytes that an event takes, roughly.
+/// Returns the approximate memory used by an event.
 fn size(event: &WatchEvent) -> usize {
     let (value, prev) = match event {
         WatchEvent::Put { kv, prev } => (kv.value.len(), prev),
@@ -247,8 +257,9 @@ fn size(event: &WatchEvent) -> usize {
     size_of::<WatchEvent>() + value + prev.as_ref().map_or(0, |kv| kv.value.len())
 }
 
-/// What happened until the lists were made, and perhaps a little more; less ([`is_behind`]) when that takes too long or
-/// too much memory. `None`: begin again.
+/// Collects the changes up to the list revisions, and possibly a few later ones. Stops early if the time or
+/// memory limit is reached, which the caller detects with [`is_behind`]. Returns `None` if the feed must
+/// start over.
 async fn catch_up(lines: &mut [SourceWatch; 2], listed: [i64; 2]) -> Result<Option<Vec<WatchEvent>>, Error> {
     let deadline = Instant::now() + MAX_CATCH_UP;
     let mut changes = Vec::new();
@@ -266,7 +277,7 @@ async fn catch_up(lines: &mut [SourceWatch; 2], listed: [i64; 2]) -> Result<Opti
     Ok(Some(changes))
 }
 
-/// Tells the state task of every change, as far as may be in its order.
+/// Sends every change to the state task, in revision order where possible.
 async fn follow(
     lines: &mut [SourceWatch; 2],
     listed: [i64; 2],
@@ -297,6 +308,7 @@ async fn follow(
                 return Ok(());
             }
         }
+        // Ask a lagging watch for progress, so that buffered changes need not wait for their deadline.
         if let Some(newest) = order.newest() {
             let behind = lines.iter_mut().filter(|line| line.known < newest);
             behind
@@ -304,7 +316,7 @@ async fn follow(
                 .for_each(|line| line.ask(newest));
         }
         match hear(lines, QUIET, order.deadline()).await? {
-            // A watch that was slow when the past was read may still tell what the lists hold.
+            // A watch that lagged during catch-up may still deliver changes that the lists already contain.
             WatchResult::Events(events) => {
                 let new = events.into_iter().filter(|event| !is_listed(listed, event));
                 new.for_each(|event| order.push(event));
@@ -315,7 +327,7 @@ async fn follow(
     }
 }
 
-/// Writes the mark that `due` asks for, unless another server was faster.
+/// Advances the serial marker to each revision published on `due`, unless another server has already done so.
 #[hearth_service::boxed]
 pub async fn keep_mark(client: Client, mut due: watch::Receiver<i64>, tasks: Tasks) -> Result<(), TaskError> {
     loop {
@@ -329,13 +341,13 @@ pub async fn keep_mark(client: Client, mut due: watch::Receiver<i64>, tasks: Tas
         tokio::time::sleep(MARK_DELAY).await;
         let revision = *due.borrow_and_update();
         if let Err(error) = write_mark(&client, revision).await {
-            // The next deletion or list makes it due again.
+            // The next deletion or listing triggers another attempt.
             tracing::warn!(error = %chain(&error), "cannot write the serial marker");
         }
     }
 }
 
-/// Writes the settling entry whenever this server asks for it.
+/// Writes [`SETTLE_KEY`] whenever the state task requests it, which moves all servers to the same new serial.
 #[hearth_service::boxed]
 pub async fn settle(client: Client, mut asked: watch::Receiver<u64>, tasks: Tasks) -> Result<(), TaskError> {
     loop {
@@ -360,7 +372,8 @@ pub async fn settle(client: Client, mut asked: watch::Receiver<u64>, tasks: Task
     }
 }
 
-/// Notes which zones the configuration has. When others were noted the serial rises by that, so that secondaries look.
+/// Records the configured built-in zones in [`SERVED_KEY`]. If they differ from the stored list, the write
+/// increases the serial, so that secondaries refresh.
 #[hearth_service::boxed]
 pub async fn note_zones(client: Client, zones: Zones, tasks: Tasks) -> Result<(), TaskError> {
     let mut names: Vec<String> = zones.all().iter().map(ToString::to_string).collect();
@@ -389,6 +402,8 @@ async fn note(client: &Client, value: &[u8]) -> Result<(), Error> {
     Ok(())
 }
 
+/// Raises the serial marker to `revision`. The compare-and-swap prevents overwriting a higher value that
+/// another server wrote after the read.
 async fn write_mark(client: &Client, revision: i64) -> Result<(), Error> {
     let found = client.get(SERIAL_KEY).await?;
     let stored = found
@@ -399,7 +414,8 @@ async fn write_mark(client: &Client, revision: i64) -> Result<(), Error> {
     }
     let unchanged = Compare::mod_revision(SERIAL_KEY).equal(found.map_or(0, |kv| kv.mod_revision));
     let put = Op::put(SERIAL_KEY, revision.to_string());
-    // Losing the race is fine: the winner's mark comes by the watch and tells whether ours is still due.
+    // Losing the race is harmless: the winner's marker arrives through the watch and shows whether another
+    // write is needed.
     client
         .txn(Txn::new().when([unchanged]).then([put]))
         .await

@@ -1,4 +1,4 @@
-//! Each check that decides what a stored TSIG key or transfer option grants.
+//! Tests of the checks that decide what a stored TSIG key or transfer option grants.
 
 use std::sync::Arc;
 

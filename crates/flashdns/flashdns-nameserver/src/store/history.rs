@@ -1,10 +1,13 @@
-//! The change history of each zone: who changed which records, when, and the previous values. An entry is written in the
-//! same transaction as its change.
+//! The change history of each zone: who changed which records and when, and the previous values. An entry is
+//! written in the same transaction as its change.
 //!
 //! ```text
-//! /flashdns/history/v1/ZONE/ID   JSON (StoredChange); ID: milliseconds since 1970, then chance, in hexadecimal digits
+//! /flashdns/history/v1/ZONE/ID   JSON (StoredChange)
 //! ```
-//! ZONE is the zone's name, or a primary zone's ID. The history is outside the watched prefix. The last `KEPT` changes of each zone are retained.
+//!
+//! ZONE is the zone's name, or a primary zone's ID. ID is hexadecimal: the Unix time in milliseconds, a
+//! sequence byte, and three random bytes. The history is outside the watched prefix. The last `KEPT` changes
+//! of each zone are retained.
 
 use std::{
     collections::BTreeMap,
@@ -33,23 +36,22 @@ use crate::{
 pub const PREFIX: &str = "/flashdns/history/v1/";
 const VERSION: u32 = 1;
 const FORMAT: Format = Format::new("the zone history entry", VERSION);
-/// Changes of one zone that are kept; older ones go.
+/// Number of changes retained per zone. Older ones are deleted.
 const KEPT: usize = 1000;
-/// Longest entry, in bytes; a larger change is kept without what stood there, and cannot be undone.
+/// Maximum size of an entry. A larger change is recorded without its edits and cannot be undone.
 const MAX_ENTRY: usize = 256 * 1024;
-/// How often a server looks for entries that are too many.
+/// How often a server deletes the entries beyond [`KEPT`].
 const LOOK: Duration = Duration::from_secs(3600);
-/// Entries deleted in one transaction.
 const MAX_DELETED: usize = 100;
 
-/// Who changes something, and how.
+/// The principal and request responsible for a change.
 #[derive(Clone, Debug)]
 pub struct Author {
     /// Name of the principal.
     pub actor: String,
-    /// The request in the log, or the key that signed it.
+    /// The request's ID in the log, or the TSIG key that signed it.
     pub request: String,
-    /// What was done, in a few words.
+    /// A short description of the change, such as "record added".
     pub what: &'static str,
     /// The change that this one undoes.
     pub undoes: Option<String>,
@@ -59,7 +61,7 @@ pub struct Author {
 #[serde(deny_unknown_fields)]
 struct StoredEdit {
     name: String,
-    /// Values as they stand under the name's own key; none: nothing stood there.
+    /// The name's stored value before and after the change. `None` if the name had no data.
     before: Option<serde_json::Value>,
     after: Option<serde_json::Value>,
 }
@@ -74,13 +76,13 @@ struct StoredChange {
     what: String,
     #[serde(default)]
     undoes: Option<String>,
-    /// How many names; `edits` may be left out.
+    /// Number of names changed. `edits` is empty if the change was too large.
     names: usize,
     #[serde(default)]
     edits: Vec<StoredEdit>,
 }
 
-/// A change as it was noted.
+/// A change read from the history.
 #[derive(Clone, Debug)]
 pub struct Change {
     pub id: String,
@@ -90,11 +92,11 @@ pub struct Change {
     pub what: String,
     pub undoes: Option<String>,
     pub names: usize,
-    /// `None`: too much was changed for it to be kept.
+    /// `None` if the change was too large for its edits to be stored.
     pub edits: Option<Vec<Edit>>,
 }
 
-/// Why an entry cannot be read or written.
+/// An error while reading or writing a history entry.
 #[derive(Debug, thiserror::Error)]
 pub enum HistoryError {
     #[error("the history entry is invalid")]
@@ -115,7 +117,8 @@ pub fn prefix(zone: &str) -> String {
     format!("{PREFIX}{zone}/")
 }
 
-/// An entry with `rename` applied to its names. `None` if it is unreadable.
+/// Returns the entry `value` with `rename` applied to its names, or `None` if it is unreadable or a rename
+/// fails.
 pub fn with_names(value: &[u8], rename: &dyn Fn(&str) -> Option<String>) -> Option<Vec<u8>> {
     let mut stored: StoredChange = serde_json::from_slice(value).ok()?;
     for edit in &mut stored.edits {
@@ -124,7 +127,7 @@ pub fn with_names(value: &[u8], rename: &dyn Fn(&str) -> Option<String>) -> Opti
     serde_json::to_vec(&stored).ok()
 }
 
-/// When the entry with this key was written, in milliseconds since 1970.
+/// Returns the Unix time in milliseconds at which the entry with this key was written.
 pub fn written_ms(key: &str) -> Option<u64> {
     u64::from_str_radix(key.rsplit('/').next()?.get(..12)?, 16).ok()
 }
@@ -143,14 +146,15 @@ fn unpack(value: Option<&serde_json::Value>) -> Result<NameData, HistoryError> {
     }
 }
 
-/// Counts this server's entries within a millisecond, so that the changes of one transaction sort in their order.
+/// Returns a sequence number within the millisecond, so that the changes of one transaction sort in order.
 fn position_in(when_ms: u64) -> u8 {
     static NEXT: AtomicU64 = AtomicU64::new(0);
     NEXT.fetch_max(when_ms << 8, Relaxed);
     NEXT.fetch_add(1, Relaxed).to_le_bytes()[0]
 }
 
-/// The operations that note a change, one for each zone that it touches, for the change's own transaction; and its ID.
+/// Builds the history entries for a change, one for each affected zone. Returns the put operations, which
+/// must be added to the change's own transaction, and the change's ID.
 pub fn note<'a>(
     zones: impl IntoIterator<Item = (&'a str, &'a [Edit])>,
     author: &Author,
@@ -172,7 +176,7 @@ pub fn note<'a>(
             names: edits.len(),
             edits: Vec::new(),
         };
-        // So many names cannot fit, whatever they hold.
+        // Skip serializing the edits if there are too many to fit, whatever their contents.
         for edit in edits.iter().filter(|_| edits.len() < MAX_ENTRY / 64) {
             stored.edits.push(StoredEdit {
                 name: edit.name.to_string(),
@@ -257,7 +261,7 @@ pub async fn list(
     Ok((reply.kvs.iter().filter_map(change).collect(), last))
 }
 
-/// One change of a zone.
+/// Returns the change with the given ID, if it exists.
 #[hearth_service::boxed]
 pub async fn find(
     client: &Client,
@@ -269,7 +273,7 @@ pub async fn find(
     Ok(found.map(|kv| read(zone, &kv.key, &kv.value)))
 }
 
-/// Keeps the history short until the stop.
+/// Trims the history periodically, until shutdown.
 #[hearth_service::boxed]
 pub async fn keep(client: Client, tasks: Tasks) -> Result<(), TaskError> {
     loop {
@@ -283,7 +287,7 @@ pub async fn keep(client: Client, tasks: Tasks) -> Result<(), TaskError> {
     }
 }
 
-/// Deletes what is more than `kept` entries of a zone, oldest first.
+/// Deletes all but the newest `kept` entries of each zone.
 async fn trim(client: &Client, kept: usize) -> Result<(), chainfire_client::Error> {
     let request = RangeRequest {
         key: PREFIX.into(),
@@ -300,7 +304,7 @@ async fn trim(client: &Client, kept: usize) -> Result<(), chainfire_client::Erro
             .or_default()
             .push(&kv.key);
     }
-    // Keys come in their order, oldest first within a zone.
+    // The keys are sorted, so each zone's oldest entries come first.
     let gone = zones.values().flat_map(|keys| {
         let end = keys.len().saturating_sub(kept);
         keys.get(..end).unwrap_or(&[])

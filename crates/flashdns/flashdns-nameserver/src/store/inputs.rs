@@ -1,6 +1,8 @@
-//! The stored [`Inputs`] of transfers: the time that signatures are made for, and the addresses of external ALIAS targets.
+//! Storage of the [`Inputs`] for rendering transfers: the signing time and the addresses of external ALIAS
+//! targets.
 //!
-//! A primary zone has them in its head, where earlier releases keep and ignore them. The built-in zones share [`KEY`].
+//! A primary zone stores them in its head, where earlier releases preserve but ignore them. The built-in
+//! zones share [`KEY`].
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
@@ -14,17 +16,18 @@ use super::primary::{Head, PrimaryZone, PrimaryZones};
 use crate::context::ServerContext;
 
 pub const KEY: &str = "/flashdns/v1/transfer-inputs";
-/// The kind of zone metadata that has a line `NAME ADDRESS...` for each target. The API neither shows nor takes it.
+/// The zone metadata kind that holds one line `NAME ADDRESS...` per target. The API neither returns nor
+/// accepts it.
 pub const ALIAS_TARGETS: &str = "alias-targets";
-/// The kind of zone metadata that makes queries get the NSEC or NSEC3 chain.
+/// The zone metadata kind that enables answering queries with the NSEC or NSEC3 chain.
 const CHAIN: &str = "nsec-chain";
 
-/// The kind of zone metadata that has the last serial which a release with deterministic signatures has set.
+/// The zone metadata kind that holds the last serial written by a release with deterministic signatures.
 const RENDERED_SERIAL: &str = "rendered-serial";
 
 pub type Targets = BTreeMap<DnsName, Vec<IpAddr>>;
 
-/// A tree that has inputs.
+/// Identifies a tree that has its own inputs: the built-in zones, or one primary zone.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum TreeId {
     BuiltIn,
@@ -44,7 +47,8 @@ impl TreeId {
         })
     }
 
-    /// The trees that are or were wanted, and may have changed since `seen`, which becomes current.
+    /// Returns the trees that may have changed since `seen` and that match `is_wanted`, before or after the
+    /// change. Updates `seen` to the current zones.
     pub fn changed(
         shared: &ServerContext,
         seen: &mut Arc<PrimaryZones>,
@@ -62,7 +66,7 @@ impl TreeId {
     }
 }
 
-/// [`Snapshot::has_new_targets`], which follows every ALIAS, off the async workers.
+/// Runs [`Snapshot::has_new_targets`] on a blocking thread, because it follows every ALIAS.
 #[hearth_service::boxed]
 pub async fn has_new_targets(tree: Snapshot) -> bool {
     let has_aliases = tree.aliases().next().is_some();
@@ -78,7 +82,7 @@ struct Stored {
     targets: Vec<String>,
 }
 
-/// A line that cannot be read is left out, and so resolved again.
+/// Parses target lines. An unreadable line is skipped, so its target is resolved again.
 fn read_targets(lines: &[String]) -> Targets {
     let read = |line: &String| {
         let mut words = line.split(' ');
@@ -99,7 +103,7 @@ fn lines(targets: &Targets) -> Vec<String> {
     targets.iter().map(line).collect()
 }
 
-/// A value that cannot be read counts as absent, and so is written again.
+/// Parses the stored inputs. An unreadable value is treated as absent, so it is written again.
 pub fn parse(value: &[u8]) -> Inputs {
     let inputs = |stored: Stored| Inputs {
         time_s: stored.time_s,
@@ -135,7 +139,8 @@ impl Head {
         self.set_metadata(ALIAS_TARGETS, lines(targets));
     }
 
-    /// False if an earlier release made this version. Its secondaries have other signatures, and no ALIAS addresses.
+    /// Returns `false` if an earlier release wrote this version of the zone. Secondaries that received it
+    /// from that release have different signatures and no ALIAS addresses.
     pub(crate) fn is_rendered(&self) -> bool {
         self.options
             .metadata

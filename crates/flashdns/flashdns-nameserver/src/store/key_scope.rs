@@ -1,18 +1,18 @@
-//! The limits of a TSIG key, within the permissions of its owner.
+//! The scope of a TSIG key, which further restricts the permissions of its owner.
 
 use flashdns_core::{DnsName, Rtype};
 use hearth_types::{Name, ProjectId};
 use serde::{Deserialize, Serialize};
 
-/// What a key is limited to. An empty list sets no limit.
+/// The project, zones, names and types that a key is limited to. An empty list means no limit.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct KeyScope {
     pub project: Option<ProjectId>,
     pub project_name: Option<Name>,
-    /// Zones as the API names them.
+    /// Zone references, in the form that the API uses.
     pub zones: Vec<String>,
-    /// Patterns, see [`matches`].
+    /// Name patterns; see [`matches`].
     #[serde(with = "crate::store::serde_names::list")]
     pub names: Vec<DnsName>,
     pub types: Vec<u16>,
@@ -20,12 +20,12 @@ pub struct KeyScope {
 
 /// The kind of zone metadata that lists keys for dynamic updates, as in PowerDNS.
 pub const UPDATE_KEYS: &str = "TSIG-ALLOW-DNSUPDATE";
-/// Stands in `zones` for those that list the key. No zone can have this name.
+/// Placeholder in `zones` that means "the zones that list this key". It is not a valid zone name.
 const LISTING_ZONES: &str = "(zones that list the key)";
 
 impl KeyScope {
-    /// The limits of a key made through the PowerDNS API. Such keys are handed to secondaries and DHCP servers, so they reach
-    /// nothing until a zone lists them.
+    /// Returns the scope of a key created through the PowerDNS API. Such keys are given to secondaries and
+    /// DHCP servers, so they grant nothing until a zone lists them.
     pub fn of_listing_zones() -> Self {
         Self {
             zones: vec![LISTING_ZONES.to_owned()],
@@ -42,7 +42,8 @@ impl KeyScope {
         !self.zones.is_empty() || !self.names.is_empty() || !self.types.is_empty()
     }
 
-    /// Whether the key may act on what a project owns, or (`None`) the cluster.
+    /// Returns whether the key may act on resources of the project `owner`, or of the cluster if `owner` is
+    /// `None`.
     pub fn allows_owner(&self, owner: Option<ProjectId>) -> bool {
         self.project.is_none_or(|project| owner == Some(project))
     }
@@ -51,7 +52,7 @@ impl KeyScope {
         self.zones.is_empty() || self.zones.iter().any(|zone| zone == reference)
     }
 
-    /// Whether the key may change some name in a zone.
+    /// Returns whether the key's name patterns may match any name in `zone`.
     pub fn touches(&self, zone: &DnsName) -> bool {
         let touches = |pattern: &DnsName| {
             let below_star =
@@ -73,7 +74,8 @@ impl KeyScope {
     }
 }
 
-/// A `*` label stands for any number of labels; at the start of a pattern, for at least one.
+/// Matches `name` against `pattern`. A `*` label matches any number of labels, or at least one if it starts
+/// the pattern.
 fn matches(pattern: &DnsName, name: &DnsName) -> bool {
     let pattern: Vec<&[u8]> = pattern.labels().collect();
     let name: Vec<&[u8]> = name.labels().collect();

@@ -1,8 +1,11 @@
-//! The credential that a TSIG key was created with, which limits the key and ends it.
+//! The credential that a TSIG key was created with. It limits the key's permissions, and the key stops
+//! working when it is revoked.
 //!
 //! ```text
-//! /flashdns/v1/keysources/NAME   JSON (KeySource). Separate from the key, so that earlier releases still read that
+//! /flashdns/v1/keysources/NAME   JSON (KeySource)
 //! ```
+//!
+//! The source is stored separately from the key, so that earlier releases can still read the key.
 
 use flashdns_core::DnsName;
 use iam_client::{Actor, AuthnError, Authorizer, Delegation, ResourceRef, Subject};
@@ -15,10 +18,11 @@ pub(crate) const PREFIX: &str = "/flashdns/v1/keysources/";
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct KeySource {
-    /// The [`KnownKey::id`] that this is about. An earlier release may have replaced the key.
+    /// The [`KnownKey::id`] of the key that this source belongs to. It differs from the current ID if an
+    /// earlier release replaced the key.
     pub key: String,
     pub delegation: Delegation,
-    /// The ID of the TSIG key that created it through the PowerDNS API.
+    /// The ID of the TSIG key that created this key through the PowerDNS API.
     pub parent: Option<String>,
 }
 
@@ -26,7 +30,9 @@ pub fn key(name: &DnsName) -> String {
     format!("{PREFIX}{name}")
 }
 
-/// Gives the keys their sources. `stored` returns the value of a key in Chainfire.
+/// Returns a copy of the keyring with each key's source applied. `stored` looks up a Chainfire key.
+///
+/// A key whose source is unreadable, or whose parent key no longer exists, is marked as orphaned.
 pub(crate) fn attach(ring: &Keyring, stored: impl Fn(&str) -> Option<bytes::Bytes>) -> Keyring {
     let mut attached = ring.clone();
     for (name, known) in &mut attached {
@@ -55,7 +61,7 @@ impl KnownKey {
         Ok(self.delegation.as_deref().copied().unwrap_or_default())
     }
 
-    /// The caller that the key stands for.
+    /// Returns the actor on whose behalf the key acts.
     pub fn actor(&self, authorizer: &Authorizer) -> Result<Actor, AuthnError> {
         authorizer.delegate(&self.owner, &self.inherited()?)
     }
@@ -63,7 +69,7 @@ impl KnownKey {
     /// Whether the key's owner may read the records of a project or of the cluster. The last known policy decides, so that
     /// secondaries keep their zones through an outage of Chainfire.
     pub(crate) fn may_read(&self, authorizer: &Authorizer, resource: &ResourceRef) -> bool {
-        // A certificate's identity has no account that could end.
+        // A workload is identified by its certificate and has no account that could be revoked.
         if matches!(self.owner, Subject::Workload(_)) {
             return true;
         }

@@ -1,7 +1,7 @@
 //! TSIG keys: their stored form, and the in-memory keyring.
 //!
 //! ```text
-//! /flashdns/v1/keys/NAME   JSON: algorithm, sealed secret, whose it is, whether it may transfer zones (StoredKey)
+//! /flashdns/v1/keys/NAME   JSON: algorithm, sealed secret, owner, whether it may transfer zones (StoredKey)
 //! ```
 //! A key has the permissions of the principal that created it, within its limits (see `key_scope`) and those of the
 //! credential that it was created with (see `key_source`).
@@ -24,11 +24,11 @@ use crate::store::{
     record::{self, RecordError},
 };
 
-/// Keys begin with this.
+/// The Chainfire key prefix of TSIG keys.
 pub(crate) const PREFIX: &str = "/flashdns/v1/keys/";
-/// Longest that a request signed in with a key may take.
+/// Time limit for a request that is authenticated with a TSIG key.
 pub const CALL_DEADLINE: Duration = Duration::from_secs(30);
-/// The version of [`StoredKey`] that is written. Version 1 only lacks fields and values.
+/// The version of [`StoredKey`] that is written. Version 1 is a subset of it.
 const VERSION: u32 = 2;
 const FORMAT: Format = Format::new("the TSIG key", VERSION);
 
@@ -37,7 +37,7 @@ const FORMAT: Format = Format::new("the TSIG key", VERSION);
 struct StoredKey {
     version: u32,
     algorithm: String,
-    /// Sealed, in hexadecimal digits.
+    /// The sealed secret, hex-encoded.
     secret: String,
     owner: Subject,
     owner_name: String,
@@ -47,28 +47,29 @@ struct StoredKey {
     scope: KeyScope,
 }
 
-/// A key that is known.
+/// A decrypted TSIG key with its owner and limits.
 #[derive(Clone, Debug)]
 pub struct KnownKey {
     pub key: Arc<tsig::Key>,
     pub algorithm: tsig::Algorithm,
     pub owner: Subject,
     pub owner_name: String,
-    /// It may transfer whole zones.
+    /// Whether the key may transfer zones.
     pub may_transfer: bool,
     pub scope: Arc<KeyScope>,
-    /// Tells it from other keys that had or will have its name.
+    /// Distinguishes this key from earlier and later keys with the same name.
     pub id: String,
-    /// `None` while no source is recorded, as for a key of an earlier release.
+    /// The limits inherited from the credential that created the key. `None` if no source is recorded, as for
+    /// a key created by an earlier release.
     pub delegation: Option<Arc<Delegation>>,
-    /// The key that created it is deleted, or its source is unreadable.
+    /// The parent key has been deleted, or this key's source is unreadable.
     pub(crate) is_orphaned: bool,
     /// SHA-256 of the secret.
     digest: [u8; 32],
 }
 
 impl KnownKey {
-    /// Whether this is the key's secret, in base64. Says nothing by the time that it takes.
+    /// Returns whether `given` is the key's secret in base64. The comparison takes constant time.
     pub fn is_secret(&self, given: &str) -> bool {
         let given = STANDARD.decode(given).map(|given| digest(&SHA256, &given));
         given.is_ok_and(|given| verify_slices_are_equal(given.as_ref(), &self.digest).is_ok())
@@ -78,7 +79,7 @@ impl KnownKey {
 /// All keys by name.
 pub type Keyring = HashMap<DnsName, KnownKey>;
 
-/// Why a stored key cannot be used.
+/// An error while parsing or decrypting a stored key.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum KeyError {
     #[error("the key name is not in canonical form")]
@@ -101,12 +102,13 @@ pub fn key(name: &DnsName) -> String {
     format!("{PREFIX}{name}")
 }
 
-/// What a secret is sealed for: it cannot be moved to another key's name.
+/// Returns the context that a secret is sealed with. It includes the key's name, so a sealed secret cannot be
+/// copied to another key.
 fn purpose(name: &DnsName) -> String {
     format!("flashdns key {name}")
 }
 
-/// The name of a stored key.
+/// Parses the TSIG key's name from its Chainfire key. Only the canonical spelling is accepted.
 pub(crate) fn parse_key(key: &[u8]) -> Result<DnsName, KeyError> {
     let text = std::str::from_utf8(key).map_err(|_| KeyError::Name)?;
     let name: DnsName = text
@@ -120,7 +122,7 @@ pub(crate) fn parse_key(key: &[u8]) -> Result<DnsName, KeyError> {
     }
 }
 
-/// The value of a new key. `None`: it cannot be sealed.
+/// Encodes a new key for storage. Returns `None` if the secret cannot be sealed.
 pub fn value(
     sealer: &Sealer,
     name: &DnsName,
@@ -142,7 +144,8 @@ pub fn value(
     .ok()
 }
 
-/// The ID of a stored key. Its value never changes, and contains a random nonce.
+/// Derives a key's ID from its stored value. The ID is stable and unique, because the value never changes and
+/// contains a random nonce.
 pub fn id(value: &[u8]) -> String {
     record::hex(digest(&SHA256, value).as_ref())
 }

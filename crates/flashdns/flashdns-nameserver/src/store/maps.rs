@@ -2,7 +2,8 @@
 
 use imbl::{OrdMap, ordmap::DiffItem};
 
-/// Each key that differs, with its old and its new value. For two versions of one map, the time grows with the differences only.
+/// Returns each key that differs, with its old and new value. If both maps are versions of the same map, the
+/// time is proportional to the number of differences.
 pub(crate) fn changes<'a, K: Ord, V: PartialEq>(
     old: &'a OrdMap<K, V>,
     new: &'a OrdMap<K, V>,
@@ -48,6 +49,7 @@ mod tests {
         }
     }
 
+    /// A value that counts how often it is compared.
     #[derive(Clone)]
     struct Counted<'a>(&'a Cell<usize>, bool);
 

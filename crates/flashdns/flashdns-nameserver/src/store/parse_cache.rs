@@ -1,10 +1,13 @@
-//! A disk cache of the parsed records, so that startup need not parse the saved entries. It is valid only for the entries,
-//! zones and release that it was built from, and is ignored otherwise.
+//! A disk cache of the parsed records, so that startup need not parse the saved entries. It is valid only for
+//! the entries, zones and release that it was built from, and is ignored otherwise.
 //!
 //! ```text
-//!   piece: length u32 | CRC32 u32 | bytes        the first one says what they were made from, an empty one is the last
+//!   chunk: length u32 | CRC32 u32 | bytes
 //! ```
-//! It is written in pieces, so the records are never in memory twice. It is not synced: an incomplete file is detected.
+//!
+//! The first chunk is a hash of those inputs, and an empty chunk marks the end. Writing in chunks avoids
+//! holding the records in memory twice. The file is not synced: after a crash, an incomplete file is detected
+//! and ignored.
 
 use std::{
     fs::{self, File},
@@ -18,12 +21,12 @@ use flashdns_core::{Catalog, NameRows};
 
 use crate::{config::Zones, store::entries::Entries};
 
-/// Name of the file in the data folder.
+/// Name of the file in the data directory.
 const FILE: &str = "parsed";
-/// Fewer entries than fill so many pages (some ten thousand) are parsed faster than another file is written.
+/// Below this number of pages (about ten thousand entries), parsing is faster than writing the cache.
 const MIN_PAGES: usize = 300;
 
-/// What entries were made into.
+/// The catalog that was built from the entries, and the zones that it was built for.
 pub(crate) struct Parsed {
     pub(crate) zones: Arc<Zones>,
     pub(crate) catalog: Catalog,
@@ -33,6 +36,7 @@ pub(crate) fn is_worthwhile(entries: &Entries) -> bool {
     entries.pages().len() >= MIN_PAGES
 }
 
+/// Hashes everything that the cache depends on: the release, the zones and the entries.
 fn origin(zones: &Zones, entries: &Entries) -> Digest {
     let mut hash = Context::new(&SHA256);
     hash.update(format!("flashdns-parsed 1 {} {zones:?}", hearth_service::version()).as_bytes());
@@ -40,7 +44,8 @@ fn origin(zones: &Zones, entries: &Entries) -> Digest {
     hash.finish()
 }
 
-/// With the length, so that a stretch of zeros is no empty piece.
+/// Returns a chunk's length and checksum. The checksum covers the length, so that a run of zero bytes is not
+/// a valid empty chunk.
 fn head(piece: &[u8]) -> io::Result<[[u8; 4]; 2]> {
     let length = u32::try_from(piece.len())
         .map_err(io::Error::other)?
@@ -61,10 +66,10 @@ fn read_piece(file: &mut File) -> Option<Vec<u8>> {
     (head(&piece).ok()? == told).then_some(piece)
 }
 
-/// Replaces the file, or (`None`) removes it.
+/// Replaces the cache file, or removes it if `parsed` is `None`.
 pub(crate) fn store(folder: &Path, entries: &Entries, parsed: Option<Parsed>) -> io::Result<()> {
     let path = folder.join(FILE);
-    // A new file, of which a power cut cannot leave pieces of the old one.
+    // Create a new file instead of overwriting, so that a power cut cannot leave a mix of old and new chunks.
     if path.exists() {
         fs::remove_file(&path)?;
     }
@@ -78,7 +83,7 @@ pub(crate) fn store(folder: &Path, entries: &Entries, parsed: Option<Parsed>) ->
     write(&[])
 }
 
-/// The catalog of these zones with the stored records of these entries, if they are at hand.
+/// Loads the cached catalog. Returns `None` if the file is missing, damaged, or was built from other inputs.
 pub fn load(folder: &Path, zones: &Zones, entries: &Entries) -> Option<Catalog> {
     let mut file = File::open(folder.join(FILE)).ok()?;
     read_piece(&mut file).filter(|told| told == origin(zones, entries).as_ref())?;

@@ -1,7 +1,7 @@
 //! The saved state on disk, which a server answers from when it restarts without Chainfire.
 //!
 //! ```text
-//! flashdns-state 2 CRC32 LENGTH\n      eight hexadecimal digits; decimal
+//! flashdns-state 2 CRC32 LENGTH\n      CRC32 as eight hexadecimal digits, LENGTH in decimal
 //! SavedRecord (protobuf)               LENGTH bytes that have this CRC32
 //! ```
 //! Secondary zones are saved in the same format (see `transfer::secondary`). Files are replaced atomically.
@@ -19,16 +19,16 @@ use serde::Deserialize;
 
 use crate::store::entries::{Entries, Entry};
 
-/// Name of the file in the data folder.
+/// Name of the file in the data directory.
 pub(crate) const FILE: &str = "state";
 const MAGIC: &str = "flashdns-state 2";
-/// Of a file that holds [`SavedAsJson`].
+/// The magic of the older file format, which holds [`SavedAsJson`].
 const JSON_MAGIC: &str = "flashdns-state 1";
 
-/// What is kept.
+/// The state that is persisted across restarts.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Saved {
-    /// Chainfire's cluster id: revisions of another cluster mean nothing here.
+    /// Chainfire's cluster ID. Revisions are comparable only within one cluster.
     pub cluster: u64,
     /// Revision that the serial has reached.
     pub serial_revision: i64,
@@ -56,7 +56,7 @@ impl SavedRecord {
     }
 }
 
-/// What earlier releases kept.
+/// The JSON format that earlier releases wrote.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct SavedAsJson {
@@ -84,7 +84,7 @@ impl SavedAsJson {
     }
 }
 
-/// Why there is no saved state.
+/// An error while loading the saved state.
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
     #[error("cannot read the state file")]
@@ -95,7 +95,7 @@ pub enum LoadError {
     Foreign,
 }
 
-/// Reads the saved state; `None` when there never was one.
+/// Reads the saved state. Returns `None` if the file does not exist.
 pub fn load(folder: &Path) -> Result<Option<Saved>, LoadError> {
     let path = folder.join(FILE);
     let saved = match read(&path, MAGIC) {
@@ -105,7 +105,7 @@ pub fn load(folder: &Path) -> Result<Option<Saved>, LoadError> {
     saved.map(|saved| saved.ok_or(LoadError::Foreign)).transpose()
 }
 
-/// The body of a file that [`write`] made; `None`: there is none.
+/// Reads and verifies the body of a file created by [`write`]. Returns `None` if the file does not exist.
 pub(crate) fn read(path: &Path, magic: &str) -> Result<Option<Vec<u8>>, LoadError> {
     let mut bytes = match fs::read(path) {
         Ok(bytes) => bytes,
@@ -139,7 +139,8 @@ pub(crate) fn store(folder: &Path, saved: &Saved) -> io::Result<()> {
     write(&folder.join(FILE), MAGIC, &record.encode_to_vec())
 }
 
-/// Replaces a file, whose name has no extension.
+/// Atomically and durably replaces the file at `path`, which must have no extension. A crash leaves either
+/// the old or the new contents.
 pub(crate) fn write(path: &Path, magic: &str, body: &[u8]) -> io::Result<()> {
     // Written in parts: joining them would hold the body, which can be hundreds of MiB, in memory twice.
     durable::write_via(&path.with_extension("new"), path, 0o666, |file| {
@@ -179,7 +180,10 @@ mod tests {
                 "a flipped bit at {at} went unnoticed"
             );
             fs::write(&path, &whole[..at]).unwrap();
-            assert!(load(folder.path()).is_err(), "a cut at {at} went unnoticed");
+            assert!(
+                load(folder.path()).is_err(),
+                "a truncation at {at} went unnoticed"
+            );
         }
         store(folder.path(), &saved).unwrap();
         assert_eq!(load(folder.path()).unwrap(), Some(saved.clone()));

@@ -1,4 +1,4 @@
-//! Who may transfer a zone, by its own options or by those of a catalog that lists it.
+//! Decides who may transfer a zone, based on its own options or those of a catalog that lists it.
 
 use std::net::IpAddr;
 
@@ -10,11 +10,13 @@ use crate::{model::ZoneOptions, store::keys::KnownKey};
 #[derive(Clone, Copy)]
 pub(crate) struct Policy<'a> {
     pub(crate) options: &'a ZoneOptions,
+    /// The owners of the keys that `options` names.
     pub(crate) key_owners: &'a [Subject],
 }
 
 impl Policy<'_> {
-    /// Whether a key is the one that the options meant by its name.
+    /// Returns whether `key` belongs to one of the expected owners. A key that someone else creates under a
+    /// listed name is not trusted.
     pub(crate) fn trusts(self, key: &KnownKey) -> bool {
         self.key_owners.contains(&key.owner)
     }

@@ -3,19 +3,19 @@
 //! ```text
 //! /flashdns/v1/zones/ZONE/names/NAME   JSON of all record sets at NAME (StoredName)
 //! /flashdns/v1/serial                  decimal: revision that the serial has reached (see `state`)
-//! /flashdns/v1/settle                  empty: its revision ends a moment in which servers may differ (see `state`)
-//! /flashdns/v1/served                  JSON: names of the zones of the configuration; its revision is when they changed
+//! /flashdns/v1/settle                  empty: its revision realigns the servers' serials (see `state`)
+//! /flashdns/v1/served                  JSON: the configured zones; rewritten when they change
 //! /flashdns/v1/transfer-inputs         signing time and ALIAS addresses of the built-in zones (see `inputs`)
 //! /flashdns/v1/cookies                 secrets of DNS cookies (see `cookies`)
 //! /flashdns/v1/keys/NAME               a TSIG key (see `keys`)
 //! /flashdns/v1/dnssec/ZONE             keys of a signed zone (see `dnssec`)
-//! /flashdns/v1/secondary/ZONE          where a zone is kept that is copied here (see `secondary`)
+//! /flashdns/v1/secondary/ZONE          settings of a secondary zone (see `secondary`)
 //! /flashdns/v1/primaries/, runs/       projects' primary zones (see `primary`)
 //! /flashdns/requests/v1/...            idempotency records and locks of the API (see `hearth_api::RequestStore`)
 //! ```
-//! ZONE and NAME are in presentation format with the last dot; a slash inside a label is escaped, so keys
-//! split at slashes. All sets of a name are one value: "nothing stands beside a CNAME" is then a matter of
-//! one compare-and-swap.
+//! ZONE and NAME are in presentation format with a trailing dot. A slash inside a label is escaped, so keys
+//! can be split at slashes. All RRsets of a name are stored in one value, so a single compare-and-swap can
+//! enforce that a CNAME has no other records next to it.
 
 use flashdns_core::{DnsName, RrSet, Rtype, name::NameError, rr::RrSetError};
 use hearth_service::format::{Format, VersionError};
@@ -23,17 +23,17 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::{Annotation, Comment, Follow, NameData};
 
-/// Everything below it belongs to FlashDNS.
+/// The prefix of all FlashDNS keys that servers watch.
 pub(crate) const PREFIX: &str = "/flashdns/v1/";
 /// The high-water mark of the serial.
 pub(crate) const SERIAL_KEY: &str = "/flashdns/v1/serial";
-/// Written when changes came out of their order.
+/// Written when changes arrived out of order, to give all servers a new common serial.
 pub(crate) const SETTLE_KEY: &str = "/flashdns/v1/settle";
-/// Written when the configuration has other zones than before.
+/// Written when the configured zones change.
 pub(crate) const SERVED_KEY: &str = "/flashdns/v1/served";
-/// Keys of names begin with this.
+/// The key prefix of the built-in zones' records.
 pub const ZONES: &str = "/flashdns/v1/zones/";
-/// The version of [`StoredName`] that is written. Version 1 only lacks fields and values.
+/// The version of [`StoredName`] that is written. Version 1 is a subset of it.
 const VERSION: u32 = 2;
 const FORMAT: Format = Format::new("the DNS record", VERSION);
 
@@ -42,12 +42,12 @@ pub fn key(zone: &DnsName, name: &DnsName) -> String {
     format!("{}{name}", zone_prefix(zone))
 }
 
-/// Keys of a zone's names begin with this.
+/// Returns the key prefix of a zone's names.
 pub fn zone_prefix(zone: &DnsName) -> String {
     format!("{ZONES}{zone}/names/")
 }
 
-/// Why a stored key or value cannot be used.
+/// An error while parsing a stored key or value.
 #[derive(Debug, thiserror::Error)]
 pub enum RecordError {
     #[error("the key does not have the form `{ZONES}ZONE/names/NAME`")]
@@ -75,7 +75,7 @@ struct StoredName {
     extras: Option<Extras>,
 }
 
-/// What a name holds beside its served records.
+/// The data at a name other than its served records.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Extras {
@@ -125,7 +125,7 @@ struct StoredSet {
     #[serde(rename = "type")]
     rtype: u16,
     ttl_s: u32,
-    /// Wire form of each record's data, in hexadecimal digits.
+    /// Each record's data in wire format, hex-encoded.
     data: Vec<String>,
 }
 
@@ -146,27 +146,28 @@ impl StoredSet {
     }
 }
 
-/// Zone and name of a key.
+/// Parses the zone and the name from a key.
 pub fn parse_key(key: &[u8]) -> Result<(DnsName, DnsName), RecordError> {
     let text = std::str::from_utf8(key).map_err(|_| RecordError::Key)?;
     let rest = text.strip_prefix(ZONES).ok_or(RecordError::Key)?;
     let (zone, rest) = rest.split_once('/').ok_or(RecordError::Key)?;
     let name = rest.strip_prefix("names/").ok_or(RecordError::Key)?;
     let parsed: (DnsName, DnsName) = (zone.parse()?, name.parse()?);
-    // One spelling per name, or two keys could claim it.
+    // Accept only the canonical spelling. Otherwise two keys could hold the same name.
     if !is_spelling(zone, &parsed.0) || !is_spelling(name, &parsed.1) {
         return Err(RecordError::Key);
     }
     Ok(parsed)
 }
 
-/// Whether the text that a name was read from is the one that is written for it.
+/// Returns whether `text` is the canonical spelling of `name`. Plain lower-case text is accepted without
+/// formatting the name.
 fn is_spelling(text: &str, name: &DnsName) -> bool {
     let is_plain = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.');
     (text.ends_with('.') && text.bytes().all(is_plain)) || name.to_string() == text
 }
 
-/// The data in a value.
+/// Parses and validates a stored value.
 pub fn parse_value(value: &[u8]) -> Result<NameData, RecordError> {
     FORMAT.check_json("", "version", value)?;
     let stored: StoredName = serde_json::from_slice(value)?;
@@ -189,7 +190,7 @@ pub fn parse_value(value: &[u8]) -> Result<NameData, RecordError> {
     Ok(data)
 }
 
-/// The value for this data.
+/// Encodes a name's data for storage.
 pub fn value(data: &NameData) -> Result<Vec<u8>, serde_json::Error> {
     let sets = data.sets.iter();
     serde_json::to_vec(&StoredName {
