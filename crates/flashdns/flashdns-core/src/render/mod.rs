@@ -2,7 +2,7 @@
 //! chain, and signatures.
 //!
 //! ```text
-//!   records, keys, Inputs ── Rendered::follow ──> chain, pending names ── Snapshot::sign_ahead ──> row cache ──> queries
+//!   records, keys, inputs ── move_to_version ───> chain, pending names ── Snapshot::sign_ahead ──> row cache ──> queries
 //!                                                          └────────────── stream ────────────────────┴──> AXFR, IXFR
 //! ```
 //! The rendered zone, including the bytes of its signatures, is a pure function of one version of the zone.
