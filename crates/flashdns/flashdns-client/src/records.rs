@@ -1,4 +1,4 @@
-//! Records: their wire types and calls.
+//! Wire types and client methods for DNS records.
 
 use hearth_service::rest::{RestError, segment};
 use hearth_types::Name;
@@ -10,7 +10,7 @@ use crate::{DnsClient, zones::path};
 
 /// TTL of a new record set when the request gives none, in seconds.
 pub const DEFAULT_TTL_S: u32 = 300;
-/// Names on each page that [`DnsClient::list_records`] asks for.
+/// Number of names per page that [`DnsClient::list_records`] requests.
 const PAGE: u32 = 500;
 
 /// The origin of a record.
@@ -38,12 +38,11 @@ pub struct Record {
     pub ttl_s: u32,
     /// Data in presentation format (RFC 1035, RFC 3597). Empty while the VM in `vm` has no address.
     pub data: String,
-    /// The origin of the record.
     pub source: Source,
-    /// The VM whose addresses this name follows.
+    /// The VM whose addresses this record tracks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vm: Option<Name>,
-    /// The floating IP whose address this name follows.
+    /// The floating IP whose address this record tracks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub floating_ip: Option<Name>,
 }
@@ -61,19 +60,19 @@ pub enum RecordAction {
     Delete,
 }
 
-/// The change of one record set.
+/// A change to one record set.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct RecordChange {
-    /// What to do.
+    /// The action to apply to the record set.
     pub action: RecordAction,
     /// Fully qualified name. The trailing dot is optional.
     pub name: String,
     /// Type: `A`, `TXT`, `TYPE65280`.
     #[serde(rename = "type")]
     pub rtype: String,
-    /// TTL of the whole set, in seconds. Default: its present TTL, or 300 for a new set.
+    /// TTL of the whole set, in seconds. Default: its current TTL, or 300 for a new set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(maximum = 2147483647)]
     pub ttl_s: Option<u32>,
@@ -99,7 +98,7 @@ pub struct RecordChange {
 }
 
 impl RecordChange {
-    /// A change without data.
+    /// Creates a change with no data, TTL or preconditions.
     #[must_use]
     pub fn new(action: RecordAction, name: impl Into<String>, rtype: impl Into<String>) -> Self {
         Self {
@@ -116,7 +115,7 @@ impl RecordChange {
     }
 }
 
-/// Changes that are applied in order, all or none.
+/// A batch of changes, applied atomically and in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
@@ -143,10 +142,7 @@ struct Page {
 }
 
 impl DnsClient {
-    /// A zone's records, or only those of a name or a type.
-    ///
-    /// # Errors
-    /// [`RestError`].
+    /// Lists a zone's records, optionally filtered by name and type. Fetches all pages.
     pub async fn list_records(
         &self,
         zone: &str,
@@ -170,9 +166,6 @@ impl DnsClient {
     }
 
     /// Applies changes to a zone's records atomically.
-    ///
-    /// # Errors
-    /// [`RestError`].
     pub async fn change_records(
         &self,
         zone: &str,

@@ -1,4 +1,4 @@
-//! The typed client of the REST interface.
+//! Typed client for the FlashDNS REST API.
 
 use std::path::Path;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::types::{
     ZoneImport, ZoneList,
 };
 
-/// Longest a call may take; a large import is some hundred transactions.
+/// Timeout of one request. It is long because a large import takes a few hundred transactions.
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// Media type of zone files (RFC 4027).
 const ZONE_FILE: &str = "text/dns";
@@ -28,11 +28,11 @@ pub struct DnsClient {
 }
 
 impl DnsClient {
-    /// A client that trusts the CA in `ca` and authenticates with `token`. `url` is a base URL such as
-    /// `https://127.0.0.1:8081`, or a comma-separated list of them to fail over between.
+    /// Creates a client that trusts the CA in `ca` and authenticates with `token`. `url` is a base URL such
+    /// as `https://127.0.0.1:8081`, or a comma-separated list of them to fail over between.
     ///
     /// # Errors
-    /// [`RestError`] when the CA's file cannot be used.
+    /// Fails if the CA file cannot be loaded.
     pub fn new(url: &str, ca: &Path, token: &str) -> Result<Self, RestError> {
         let tls = anonymous_client_config(ca)?;
         let rest =
@@ -40,7 +40,7 @@ impl DnsClient {
         Ok(Self { rest })
     }
 
-    /// The same client, whose mutations carry this idempotency key.
+    /// Returns a client that sends this idempotency key with its mutating requests.
     #[must_use]
     pub fn with_idempotency_key(self, key: &str) -> Self {
         Self {
@@ -48,18 +48,12 @@ impl DnsClient {
         }
     }
 
-    /// The zones that the caller may see.
-    ///
-    /// # Errors
-    /// [`RestError`].
+    /// Lists the zones that the caller may see.
     pub async fn list_zones(&self) -> Result<ZoneList, RestError> {
         self.rest.json(self.rest.request(Method::GET, "/v1/zones")).await
     }
 
-    /// Makes the servers secondaries of a zone that is kept elsewhere.
-    ///
-    /// # Errors
-    /// [`RestError`].
+    /// Creates a secondary zone, which is transferred from external primaries.
     pub async fn create_zone(&self, zone: &NewZone) -> Result<Zone, RestError> {
         self.rest
             .json(self.rest.request(Method::POST, "/v1/zones").json(zone))
@@ -67,9 +61,6 @@ impl DnsClient {
     }
 
     /// Deletes a primary or a secondary zone.
-    ///
-    /// # Errors
-    /// [`RestError`].
     pub async fn delete_zone(&self, zone: &str) -> Result<(), RestError> {
         let path = format!("/v1/zones/{}", crate::zone_segment(zone));
         self.rest
@@ -78,27 +69,18 @@ impl DnsClient {
             .map(|_| ())
     }
 
-    /// A zone's stored records as a zone file.
-    ///
-    /// # Errors
-    /// [`RestError`].
+    /// Exports a zone's stored records as a zone file.
     pub async fn export_zone(&self, zone: &str) -> Result<String, RestError> {
         let path = format!("/v1/zones/{}/file", crate::zone_segment(zone));
         self.rest.text(self.rest.request(Method::GET, &path)).await
     }
 
-    /// The caller's TSIG keys.
-    ///
-    /// # Errors
-    /// [`RestError`].
+    /// Lists the caller's TSIG keys.
     pub async fn list_keys(&self) -> Result<KeyList, RestError> {
         self.rest.json(self.rest.request(Method::GET, "/v1/keys")).await
     }
 
-    /// Makes a TSIG key; the answer holds its secret.
-    ///
-    /// # Errors
-    /// [`RestError`].
+    /// Creates a TSIG key. The response contains its secret.
     pub async fn create_key(&self, key: &NewKey) -> Result<MadeKey, RestError> {
         self.rest
             .json(self.rest.request(Method::POST, "/v1/keys").json(key))
@@ -106,9 +88,6 @@ impl DnsClient {
     }
 
     /// Deletes a TSIG key.
-    ///
-    /// # Errors
-    /// [`RestError`].
     pub async fn delete_key(&self, name: &str) -> Result<(), RestError> {
         let path = format!("/v1/keys/{}", segment(name));
         self.rest
@@ -117,10 +96,8 @@ impl DnsClient {
             .map(|_| ())
     }
 
-    /// The last changes of a zone's records, newest first; with `before` only older ones.
-    ///
-    /// # Errors
-    /// [`RestError`].
+    /// Returns up to `limit` changes to a zone's records, newest first. If `before` is set, only changes
+    /// older than that one are returned.
     pub async fn history(
         &self,
         zone: &str,
@@ -137,10 +114,7 @@ impl DnsClient {
             .await
     }
 
-    /// Takes a change back.
-    ///
-    /// # Errors
-    /// [`RestError`].
+    /// Reverts the change `id` in a zone's history.
     pub async fn undo(&self, zone: &str, id: &str) -> Result<Undone, RestError> {
         let path = format!(
             "/v1/zones/{}/history/{}/undo",
@@ -150,30 +124,21 @@ impl DnsClient {
         self.rest.json(self.rest.request(Method::POST, &path)).await
     }
 
-    /// The keys of a signed zone.
-    ///
-    /// # Errors
-    /// [`RestError`].
+    /// Returns the DNSSEC keys and state of a signed zone.
     pub async fn signed_zone(&self, zone: &str) -> Result<SignedZone, RestError> {
         self.rest
             .json(self.rest.request(Method::GET, &signing(zone)))
             .await
     }
 
-    /// Signs a zone.
-    ///
-    /// # Errors
-    /// [`RestError`].
+    /// Enables DNSSEC signing for a zone.
     pub async fn sign_zone(&self, zone: &str) -> Result<SignedZone, RestError> {
         self.rest
             .json(self.rest.request(Method::POST, &signing(zone)))
             .await
     }
 
-    /// Begins to unsign a zone; with `force` it is unsigned at once.
-    ///
-    /// # Errors
-    /// [`RestError`].
+    /// Starts unsigning a zone. With `force`, the zone is unsigned immediately.
     pub async fn unsign_zone(&self, zone: &str, force: bool) -> Result<(), RestError> {
         let request = self.rest.request(Method::DELETE, &signing(zone));
         self.rest
@@ -182,10 +147,7 @@ impl DnsClient {
             .map(|_| ())
     }
 
-    /// Makes a key that will follow the one in use.
-    ///
-    /// # Errors
-    /// [`RestError`].
+    /// Starts a key rollover by creating a successor to the active key.
     pub async fn roll_key(&self, zone: &str, role: KeyRole) -> Result<SignedZone, RestError> {
         let path = format!("{}/rolls", signing(zone));
         self.rest
@@ -193,10 +155,7 @@ impl DnsClient {
             .await
     }
 
-    /// Says which DS the zone above has; `None`: it has none any more.
-    ///
-    /// # Errors
-    /// [`RestError`].
+    /// Reports the key tag of the DS record in the parent zone. `None` means that the DS has been removed.
     pub async fn ds_seen(&self, zone: &str, tag: Option<u16>) -> Result<SignedZone, RestError> {
         let path = format!("{}/ds", signing(zone));
         self.rest
@@ -204,10 +163,11 @@ impl DnsClient {
             .await
     }
 
-    /// Replaces a zone's stored records by those of a zone file; with `dry_run` it only says what would change.
+    /// Replaces a zone's stored records with those of a zone file. With `dry_run`, only reports what would
+    /// change.
     ///
     /// # Errors
-    /// [`RestError`]; one that concerns the file names line and column.
+    /// An error in the zone file includes its line and column.
     pub async fn import_zone(
         &self,
         zone: &str,

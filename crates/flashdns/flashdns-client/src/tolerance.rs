@@ -1,8 +1,9 @@
-//! How this client treats the responses of later releases.
+//! Forward compatibility: how this client handles responses from newer servers.
 
 use hearth_service::rest::tolerance::{Tolerance, WriteBack};
 
-/// Public for the test that compares it with the OpenAPI document.
+/// The fallbacks for unknown enum values, and the requests that send part of a response back. Public only for
+/// the test that compares it with the OpenAPI document.
 #[doc(hidden)]
 pub const TOLERANCE: Tolerance = Tolerance {
     stand_ins: &["public"],

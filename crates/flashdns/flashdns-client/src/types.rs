@@ -1,4 +1,4 @@
-//! What goes over the REST interface.
+//! Request and response types of the REST API.
 
 use hearth_types::Name;
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,4 @@
-//! Primary and secondary zones: their wire types and calls.
+//! Wire types and client methods for primary and secondary zones.
 
 use hearth_service::rest::RestError;
 use hearth_types::Name;
@@ -44,7 +44,7 @@ pub enum CatalogScope {
 pub struct ZoneDetails {
     /// Fully qualified name, with the trailing dot.
     pub name: String,
-    /// What selects this zone in paths: its name, or `NAME@PROJECT` for a private zone.
+    /// The zone's identifier in request paths: its name, or `NAME@PROJECT` for a private zone.
     #[serde(default)]
     pub id: String,
     /// The kind of zone. A project's primary zone has the kind `project` and the field `primary`.
@@ -70,13 +70,13 @@ pub struct ZoneDetails {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub secondary: Option<SecondaryDetails>,
-    /// Records and catalog members that are not served, with the reason. Lists of zones leave them out.
+    /// Records and catalog members that are not served, with the reason. Omitted when listing zones.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
 }
 
 impl ZoneDetails {
-    /// An unsigned zone without an owner.
+    /// Creates the details of an unsigned zone without an owner.
     #[must_use]
     pub fn new(name: String, kind: ZoneKind, serial: u32) -> Self {
         Self {
@@ -134,7 +134,7 @@ pub struct PrimaryDetails {
     pub catalogs: Vec<String>,
 }
 
-/// The options for passing a secondary zone on. A catalog's member has those of its catalog.
+/// Outbound transfer and NOTIFY options of a secondary zone. A catalog member inherits those of its catalog.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct SecondaryDetails {
@@ -236,14 +236,14 @@ pub struct CreateZone {
     /// Host names for the NS records of a primary zone. Default: the cluster's name server.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nameservers: Vec<String>,
-    /// Options of the zone. A secondary zone takes those for transfers and NOTIFY.
+    /// Options of the zone. A secondary zone accepts the transfer and NOTIFY options.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub options: Option<ZoneUpdate>,
 }
 
 impl CreateZone {
-    /// A public primary zone with the default SOA and NS.
+    /// Returns the parameters for a public primary zone with the default SOA and NS records.
     #[must_use]
     pub fn primary(name: impl Into<String>, project: impl Into<Option<Name>>) -> Self {
         Self {
@@ -286,10 +286,7 @@ pub(crate) fn path(zone: &str) -> String {
 }
 
 impl DnsClient {
-    /// The zones that the caller may see, with their options.
-    ///
-    /// # Errors
-    /// [`RestError`].
+    /// Lists the zones that the caller may see, with their options.
     pub async fn list_zone_details(&self) -> Result<Vec<ZoneDetails>, RestError> {
         let list: Zones = self
             .rest
@@ -298,36 +295,24 @@ impl DnsClient {
         Ok(list.zones)
     }
 
-    /// One zone.
-    ///
-    /// # Errors
-    /// [`RestError`].
+    /// Returns the details of one zone.
     pub async fn get_zone(&self, zone: &str) -> Result<ZoneDetails, RestError> {
         self.rest.json(self.rest.request(Method::GET, &path(zone))).await
     }
 
     /// Creates a primary or a secondary zone.
-    ///
-    /// # Errors
-    /// [`RestError`].
     pub async fn create_zone_with(&self, zone: &CreateZone) -> Result<ZoneDetails, RestError> {
         let request = self.rest.request(Method::POST, "/v1/zones");
         self.rest.json(request.json(zone)).await
     }
 
     /// Changes a zone's options.
-    ///
-    /// # Errors
-    /// [`RestError`].
     pub async fn update_zone(&self, zone: &str, update: &ZoneUpdate) -> Result<ZoneDetails, RestError> {
         let request = self.rest.request(Method::PATCH, &path(zone));
         self.rest.json(request.json(update)).await
     }
 
     /// Turns a secondary zone into a primary zone.
-    ///
-    /// # Errors
-    /// [`RestError`].
     pub async fn promote_zone(&self, zone: &str, promote: &PromoteZone) -> Result<ZoneDetails, RestError> {
         let request = self
             .rest

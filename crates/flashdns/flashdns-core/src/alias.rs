@@ -1,7 +1,8 @@
-//! ALIAS: a name that has the addresses of another one, also where no CNAME may stand, such as the top of a zone. Type and data
-//! are PowerDNS's.
+//! ALIAS records, which give a name the addresses of another name. Unlike a CNAME, an ALIAS is allowed at a
+//! zone's apex. The type code and RDATA are those of PowerDNS.
 //!
-//! Names that are served here are followed here. Others are told to the caller, who asks again with their addresses.
+//! Targets in zones of this server are resolved here. An external target is reported to the caller, which
+//! resolves it and repeats the query with the addresses.
 
 use std::{cell::OnceCell, net::IpAddr};
 
@@ -17,28 +18,30 @@ use crate::{
     tree::Snapshot,
 };
 
-/// What is known of a name that is kept elsewhere, when an ALIAS leads there.
+/// The resolution state of an ALIAS target that is not served by this server.
 #[derive(Clone, Copy, Debug, Default)]
 pub enum Elsewhere<'c> {
-    /// Nothing, and nobody asks: the reply is SERVFAIL.
+    /// The caller does not resolve external targets. The response is SERVFAIL.
     #[default]
     Unknown,
-    /// Nothing yet. The name is put here, and the reply is of no use.
+    /// The target is not resolved yet. Its name is stored in the cell; the caller must discard the response,
+    /// resolve the name and repeat the query.
     Wanted(&'c OnceCell<DnsName>),
-    /// Its addresses.
+    /// The result of resolving the target.
     Known(&'c Addresses),
 }
 
-/// The addresses of a name that is kept elsewhere, or that nobody could say them.
+/// The result of resolving an external ALIAS target: its addresses, or a failed lookup.
 #[derive(Clone, Debug)]
 pub struct Addresses {
-    /// As a row of the tree.
+    /// The address records, encoded like a row of the name tree.
     row: Vec<u8>,
+    /// False if the lookup failed.
     is_known: bool,
 }
 
 impl Addresses {
-    /// The addresses in order; `None`: the lookup failed.
+    /// Returns the addresses in sorted order, or `None` if the lookup failed.
     #[must_use]
     pub fn to_vec(&self) -> Option<Vec<IpAddr>> {
         let address = |data: &[u8]| {
@@ -56,7 +59,8 @@ impl Addresses {
         }
     }
 
-    /// `None`: the name has none of the type.
+    /// Creates the result of a successful lookup. `set` is `None` if the name has no records of the requested
+    /// type.
     pub(crate) fn known(set: Option<RrSet>) -> Self {
         let mut row = Vec::new();
         node::write(&mut row, &[0], 0, set.as_slice());
@@ -64,7 +68,7 @@ impl Addresses {
     }
 }
 
-/// Types that a name with an ALIAS may have beside those that stand there.
+/// Returns the address types that an ALIAS at `node` adds to its type bitmap, except `denied`.
 pub(crate) fn types(node: Node<'_>, denied: Rtype) -> impl Iterator<Item = u16> {
     let all = [Rtype::A, Rtype::AAAA];
     let is_there = node.set(Rtype::ALIAS).is_some();
@@ -74,19 +78,20 @@ pub(crate) fn types(node: Node<'_>, denied: Rtype) -> impl Iterator<Item = u16> 
 }
 
 impl<'a> Responder<'_, 'a> {
-    /// Answers a question for addresses at a name that has an ALIAS. `None`: it is another question, or another name.
+    /// Answers an A or AAAA query at a name that has an ALIAS. Returns `None` if no ALIAS applies.
     pub(crate) fn aliased(&mut self, step: &Step<'a>, node: Node<'a>) -> Option<Found<'a>> {
         if !matches!(self.question.rtype, Rtype::A | Rtype::AAAA) {
             return None;
         }
-        // The name's own records of a type come first.
+        // The name's own records of the queried type take precedence.
         let alias = node
             .set(Rtype::ALIAS)
             .filter(|_| node.set(self.question.rtype).is_none())?;
         let zone = self.signs(step);
         let guest = self.guest;
         let snapshot = self.snapshot;
-        // What a common name leads to was chosen by who keeps the common names, and is for all.
+        // The target of an ALIAS at a name that all tenants share was chosen by the owner of the shared zone,
+        // so it is resolved without the guest's visibility restrictions.
         let is_common =
             |guest: &Guest| guest.is_common(step.lower()) || snapshot.common.contains_key(step.lower());
         let seen_by = self.viewer.guest.filter(|_| !guest.is_some_and(is_common));
@@ -114,7 +119,8 @@ impl<'a> Responder<'_, 'a> {
         self.guest = guest.filter(|_| primary.is_none());
     }
 
-    /// The addresses to which an ALIAS leads, as `guest` sees them. `None`: there are none.
+    /// Follows an ALIAS chain and returns the target's addresses as `guest` sees them, or `None` if it has
+    /// none. The TTL is the lowest along the chain.
     fn lead(&mut self, alias: Set<'a>, guest: Option<&'a Guest>) -> Result<Option<Set<'a>>, Failed> {
         let home = self.snapshot;
         let wanted = self.question.rtype;
@@ -143,13 +149,14 @@ impl<'a> Responder<'_, 'a> {
         Ok(None)
     }
 
-    /// What stands at a name that is kept elsewhere.
+    /// Returns the records of an external target. If it is not resolved yet, records its name for the caller
+    /// and fails.
     fn elsewhere(&self, name: &[u8]) -> Result<Option<Node<'a>>, Failed> {
         match self.elsewhere {
             Elsewhere::Known(addresses) if addresses.is_known => Ok(Some(Node::at(&addresses.row))),
             Elsewhere::Wanted(place) => {
                 if let Ok(name) = DnsName::from_wire(name) {
-                    // One question leads to one such name.
+                    // A query has at most one external target, so the cell is set only once.
                     let _ = place.set(name);
                 }
                 Err(Failed::Unknown)

@@ -1,5 +1,7 @@
-//! The answer to one query: RFC 1034 section 4.3.2 with RFC 2308, 4592, 6604, 6672, 6891, 8482 and 9471; for signed
-//! zones also RFC 4035, section 3.1, and RFC 9824 (see `proof`).
+//! Builds the authoritative response to one query.
+//!
+//! Implements RFC 1034, section 4.3.2, with RFC 2308, 4592, 6604, 6672, 6891, 8482 and 9471. For signed
+//! zones, RFC 4035, section 3.1, and RFC 9824 apply as well (see `proof`).
 
 use std::cell::OnceCell;
 
@@ -21,51 +23,52 @@ use crate::{
     tree::{Snapshot, Walk},
 };
 
-/// How a query came: decides how large its reply may be.
+/// The transport of a query, which limits the size of the response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Transport {
-    /// A datagram; the client's EDNS size counts, within 512 and [`MAX_UDP_REPLY`] bytes.
+    /// The limit is the client's EDNS size, clamped to between 512 and [`MAX_UDP_REPLY`] bytes.
     Udp,
-    /// A stream; up to [`MAX_TCP_REPLY`] bytes.
+    /// The limit is [`MAX_TCP_REPLY`] bytes.
     Tcp,
 }
 
-/// What became of a query.
+/// The result of handling a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// Nothing is sent: too short for a header, or itself a response (answering those makes two servers
-    /// talk to each other for ever).
+    /// No response is sent, because the message is shorter than a header or is itself a response. Answering
+    /// responses could make two servers loop forever.
     Silence,
-    /// The reply is in the buffer.
+    /// The response is in the output buffer.
     Reply {
-        /// Response code, the extended bits included.
+        /// The response code, including the extended bits.
         rcode: u16,
-        /// Type asked for, where the question could be read.
+        /// The query type, if the question could be parsed.
         rtype: Option<Rtype>,
     },
 }
 
-/// How a query came, and what its reply must leave room for.
+/// Everything besides the message and the snapshot that a response depends on.
 #[derive(Clone, Copy, Debug)]
 pub struct Ask<'c> {
-    /// How it came.
     pub transport: Transport,
-    /// Bytes to leave of what the client takes, for a signature.
+    /// Bytes of the client's size limit to keep free for a TSIG record.
     pub room: usize,
-    /// What cookies are made with; none: cookies are ignored.
+    /// The inputs for DNS cookies. With `None`, cookies are ignored.
     pub cookies: Option<Cookies<'c>>,
-    /// Seconds since 1970: what signatures of signed zones are made for.
+    /// Current Unix time, used for DNSSEC signatures.
     pub now_s: u64,
-    /// The guest that asks; none: somebody else, who sees all but what stands in networks of their own.
+    /// The guest that sent the query. Other clients (`None`) see everything except names in private networks.
     pub guest: Option<&'c Guest>,
     /// The client may use this server as its resolver. Its queries with RD set see only approved primary zones.
     pub may_recurse: bool,
-    /// What is known where an ALIAS leads to a name that is kept elsewhere.
+    /// The resolution state of an external ALIAS target.
     pub elsewhere: Elsewhere<'c>,
 }
 
-/// Answers one query where no zone is signed; the reply replaces what is in `out`. Never panics, never fails. (A zone
-/// that is signed is not answered for to who wants signatures: there is no time to make them for.)
+/// Answers one query from unsigned zones, replacing the contents of `out`. Never panics or fails.
+///
+/// This function has no clock to sign with, so it cannot answer a DNSSEC query for a signed zone. Use
+/// [`answer_to`] for that.
 pub fn answer(snapshot: &Snapshot, query: &[u8], transport: Transport, out: &mut Vec<u8>) -> Outcome {
     let ask = Ask {
         transport,
@@ -79,7 +82,8 @@ pub fn answer(snapshot: &Snapshot, query: &[u8], transport: Transport, out: &mut
     answer_to(snapshot, query, &ask, out).0
 }
 
-/// As [`answer()`]; also tells whether the client returned a good cookie, and so has the address that it says it has.
+/// Like [`answer()`], with a full context. Also returns whether the client sent a valid server cookie, which
+/// proves that its source address is not spoofed.
 pub fn answer_to(snapshot: &Snapshot, query: &[u8], ask: &Ask<'_>, out: &mut Vec<u8>) -> (Outcome, bool) {
     out.clear();
     let Some((id, flags)) = message::header(query) else {
@@ -89,7 +93,7 @@ pub fn answer_to(snapshot: &Snapshot, query: &[u8], ask: &Ask<'_>, out: &mut Vec
         return (Outcome::Silence, false);
     }
     let reply = |rcode, rtype| Outcome::Reply { rcode, rtype };
-    // Replies without a record fit every transport.
+    // A response without records fits every transport.
     let plain = PLAIN_UDP_REPLY;
     if flags.opcode() != 0 {
         Writer::new(out, plain, id, flags, None, None).finish(rcode::NOTIMP);
@@ -129,7 +133,7 @@ pub fn answer_to(snapshot: &Snapshot, query: &[u8], ask: &Ask<'_>, out: &mut Vec
         made: &made,
         dnssec_ok,
         now_s: ask.now_s,
-        // A primary zone is visible whole or not at all.
+        // A primary zone is either fully visible or not at all, so its names are not filtered per guest.
         guest: ask.guest.filter(|_| primary.is_none()),
         elsewhere: ask.elsewhere,
     };
@@ -138,15 +142,15 @@ pub fn answer_to(snapshot: &Snapshot, query: &[u8], ask: &Ask<'_>, out: &mut Vec
     (reply(rcode, Some(question.rtype)), is_proven)
 }
 
-/// Writes the reply to a query that is not answered over UDP: with TC, so that the client comes over TCP.
+/// Writes an empty response with the TC flag, which makes the client retry over TCP.
 pub fn truncated(query: &[u8], out: &mut Vec<u8>) {
     message::truncated(query, out);
 }
 
-/// Room that a reply has at least: header, the longest question, OPT and a cookie.
+/// Lower bound of the response size limit: the header, the longest question, an OPT record and a cookie.
 const MIN_ROOM: usize = 12 + MAX_NAME + 4 + 11 + 28;
 
-/// Largest reply to a client.
+/// Returns the maximum size of a response to this client, in bytes.
 pub(crate) fn limit(transport: Transport, edns: Option<Edns<'_>>) -> usize {
     match (transport, edns) {
         (Transport::Tcp, _) => MAX_TCP_REPLY,
@@ -155,51 +159,55 @@ pub(crate) fn limit(transport: Transport, edns: Option<Edns<'_>>) -> usize {
     }
 }
 
-/// Names made by DNAMEs: at most one for each step of a chain.
+/// Storage for the CNAME targets synthesized from DNAMEs, at most one per step of a chain.
 type Made = [OnceCell<Box<[u8]>>; MAX_CNAME_CHAIN];
 
-/// Why a reply is not what it should be.
+/// The reason why a response could not be completed.
 pub(crate) enum Failed {
-    /// It does not fit: the truncation flag is set; nothing more goes into it.
+    /// The records do not fit. The TC flag is set and nothing more is written.
     Truncated,
-    /// The zone is signed and cannot be now: the reply is an error, without a record.
+    /// The zone is signed, but no signature can be created now. The response is an empty SERVFAIL.
     Unsignable,
-    /// It is not known here what is kept elsewhere: the reply is an error, without a record.
+    /// An external ALIAS target is not resolved. The response is an empty SERVFAIL.
     Unknown,
 }
 
+/// The state of one response while it is being built.
 pub(crate) struct Responder<'o, 'a> {
+    /// The main tree, which also holds the index of primary zones.
     pub(crate) main: &'a Snapshot,
     pub(crate) viewer: Viewer<'a>,
-    /// The tree that answers: the main one, or a primary zone's.
+    /// The tree that answers the query: the main tree or a primary zone's.
     pub(crate) snapshot: &'a Snapshot,
-    /// The signatures of that tree's zones.
+    /// The precomputed signatures of that tree's zones.
     pub(crate) rendered: &'a [Rendered],
-    /// Names that were answered from a wildcard, and still need their proof.
+    /// Names that were answered from a wildcard and still need a proof that they do not exist.
     pub(crate) expanded: Vec<&'a [u8]>,
-    /// Owners of the stored NSEC and NSEC3 records in the response.
+    /// Owners of the stored NSEC and NSEC3 records that are already in the response.
     pub(crate) proved: Vec<Node<'a>>,
     pub(crate) question: Question<'a>,
     pub(crate) writer: Writer<'o, 'a>,
     made: &'a Made,
-    /// Signatures are wanted.
+    /// Whether the query has the DO bit.
     pub(crate) dnssec_ok: bool,
     pub(crate) now_s: u64,
     pub(crate) guest: Option<&'a Guest>,
     pub(crate) elsewhere: Elsewhere<'a>,
 }
 
-/// One name on the way from the question along its CNAMEs.
+/// The lookup of one name: the query name, or a later name in its CNAME chain.
 pub(crate) struct Step<'a> {
-    /// The name as it was written where it came from.
+    /// The name in its original case, as in the question or the CNAME.
     pub(crate) name: &'a [u8],
+    /// The name in lower case, padded with zeros.
     lower: [u8; MAX_NAME],
     pub(crate) walk: Walk<'a>,
-    /// Apex of the zone.
+    /// The apex node of the zone.
     pub(crate) zone: Node<'a>,
-    /// Where the zone's apex starts in the name.
+    /// Byte offset in `name` at which the zone's apex starts.
     pub(crate) apex: usize,
-    /// Only the parent's side of a zone cut counts: a DS question at the apex of a zone served here too.
+    /// True for a DS query at a zone apex whose parent zone is also served here. The parent zone then
+    /// answers.
     pub(crate) parent_side: bool,
 }
 
@@ -208,23 +216,24 @@ impl<'a> Step<'a> {
         self.lower.get(..self.name.len()).unwrap_or(&[])
     }
 
-    /// The tail of the name that starts at `at`.
+    /// Returns the suffix of the name that starts at byte offset `at`.
     pub(crate) fn tail(&self, at: usize) -> &'a [u8] {
         self.name.get(at..).unwrap_or(&[0])
     }
 }
 
 impl<'a> Responder<'_, 'a> {
+    /// Writes the records of the response and returns the response code.
     fn respond(&mut self, edns: Option<Edns<'_>>) -> u16 {
         const CLASS_IN: u16 = 1;
         if edns.is_some_and(|edns| edns.version != 0) {
             return rcode::BADVERS;
         }
         match self.question.rtype {
-            // No transfers: whoever asks is not known to be a secondary.
+            // Transfers are refused here, because the client has not been authorized as a secondary.
             Rtype::AXFR | Rtype::IXFR => return rcode::REFUSED,
             Rtype::ANY => {}
-            // RFC 9824, 3.5: it only stands in proofs.
+            // RFC 9824, 3.5: NXNAME is valid only in type bitmaps.
             Rtype::NXNAME => return rcode::FORMERR,
             rtype if rtype.is_meta() => return rcode::NOTIMP,
             _ => {}
@@ -248,8 +257,8 @@ impl<'a> Responder<'_, 'a> {
         }
     }
 
-    /// Follows CNAMEs and DNAMEs from the question to its end. They are followed within one zone only: what another
-    /// zone says of the target is for the client to ask.
+    /// Follows CNAMEs and DNAMEs from the query name to the end of the chain. It stays within one zone; the
+    /// client must query a target in another zone itself.
     fn follow(&mut self, compact_ok: bool) -> (u16, Result<(), Failed>) {
         let mut name = self.question.name;
         let mut zone: Option<Node<'a>> = None;
@@ -273,7 +282,8 @@ impl<'a> Responder<'_, 'a> {
             }
             zone = Some(step.zone);
             match self.at(&step) {
-                // RFC 9824, 3.1: the proof is one of a name without the type, and the code has to fit it.
+                // RFC 9824, 3.1: a compact denial has the form of a NODATA proof, so the response code must
+                // be NOERROR.
                 Found::End(rcode::NXDOMAIN, result) if !compact_ok && self.denies_compactly(&step) => {
                     return (rcode::NOERROR, result);
                 }
@@ -301,6 +311,7 @@ impl<'a> Responder<'_, 'a> {
         !std::ptr::eq(primary.map_or(self.main, |zone| &zone.tree), self.snapshot)
     }
 
+    /// Looks up `name` in the current tree. Returns `None` if no zone contains it.
     pub(crate) fn step(&self, name: &'a [u8]) -> Option<Step<'a>> {
         let mut lower = [0; MAX_NAME];
         let filled = lower.get_mut(..name.len())?;
@@ -311,7 +322,8 @@ impl<'a> Responder<'_, 'a> {
             .guest
             .and_then(|guest| self.snapshot.inside(guest.network, filled));
         if let Some(node) = inside {
-            // What stands in the guest's own network comes first. It may lie in no zone, as its reverse names do.
+            // Records of the guest's private network take precedence. They may be outside every zone, as the
+            // network's reverse names are.
             walk = Walk {
                 zone: walk.zone.or(Some((node, 0))),
                 exact: Some(node),
@@ -319,6 +331,7 @@ impl<'a> Responder<'_, 'a> {
             };
         }
         let (zone, apex) = walk.zone?;
+        // An NSEC3 owner name is answered as if it did not exist (RFC 5155, 7.2.8).
         if !self.snapshot.presigned.is_empty() && walk.exact.is_some_and(presigned::is_hashed_owner) {
             walk.exact = None;
             walk.encloser = apex;
@@ -338,7 +351,7 @@ impl<'a> Responder<'_, 'a> {
         })
     }
 
-    /// Writes what is to be said at one name.
+    /// Writes the records for one name of the chain.
     fn at(&mut self, step: &Step<'a>) -> Found<'a> {
         let asks_ds = self.question.rtype == Rtype::DS;
         if let Some((cut, start)) = step.walk.cut
@@ -351,7 +364,8 @@ impl<'a> Responder<'_, 'a> {
             return self.redirect(step, owner, start);
         }
         let node = step.walk.exact.or_else(|| self.wildcard(step));
-        // That a network has addresses of others is as little to be seen as that it has none.
+        // For a guest, the reverse name of a network always exists. Otherwise NXDOMAIN versus NODATA would
+        // reveal whether other tenants have addresses in it.
         let is_network = self.guest.is_some() && reverse::is_part(step.lower());
         let node = node.or_else(|| is_network.then(Node::vacant));
         let Some(node) = node else {
@@ -379,7 +393,8 @@ impl<'a> Responder<'_, 'a> {
             return found;
         }
         let set = match wanted {
-            // RFC 8482, 4.1: one record set, the smallest, so that ANY is no lever for attacks.
+            // RFC 8482, 4.1: return only the smallest record set, so that ANY cannot be used for
+            // amplification attacks.
             Rtype::ANY => {
                 let is_signed = self.signing(step).is_some() || node.set(Rtype::RRSIG).is_some();
                 let sets = node
@@ -396,7 +411,7 @@ impl<'a> Responder<'_, 'a> {
         Found::End(rcode::NOERROR, result)
     }
 
-    /// Whether a name with a CNAME has the RRSIG or NSEC records that are asked for.
+    /// Whether a name with a CNAME also has the queried RRSIG or NSEC records.
     fn has_beside_alias(&self, step: &Step<'a>, node: Node<'a>) -> bool {
         let wanted = self.question.rtype;
         match self.signing(step) {
@@ -405,7 +420,7 @@ impl<'a> Responder<'_, 'a> {
         }
     }
 
-    /// A name below a DNAME: the DNAME, and the CNAME that it stands for (RFC 6672, 3.2 and 3.3).
+    /// Answers for a name below a DNAME: writes the DNAME and the synthesized CNAME (RFC 6672, 3.2 and 3.3).
     fn redirect(&mut self, step: &Step<'a>, owner: Node<'a>, start: usize) -> Found<'a> {
         let truncated = Found::End(rcode::NOERROR, Err(Failed::Truncated));
         let Some(set) = owner.set(Rtype::DNAME) else {
@@ -432,7 +447,8 @@ impl<'a> Responder<'_, 'a> {
         {
             return truncated;
         }
-        // The CNAME is what was asked for; and a DNAME into its own subtree only makes names longer.
+        // Stop if the query was for the CNAME itself, or if the DNAME points into its own subtree, where
+        // following it would only make the name longer.
         let is_asked = self.question.rtype == Rtype::CNAME;
         let is_loop = target
             .len()
@@ -449,7 +465,8 @@ impl<'a> Responder<'_, 'a> {
         Found::Alias(name)
     }
 
-    /// RFC 4592, 3.3.1: the wildcard directly below the closest encloser, and no other.
+    /// Returns the wildcard that matches the name. Only the one directly below the closest encloser applies
+    /// (RFC 4592, 3.3.1).
     pub(crate) fn wildcard(&self, step: &Step<'a>) -> Option<Node<'a>> {
         let mut wire = [0; MAX_NAME + 2];
         let encloser = step.lower().get(step.walk.encloser..)?;
@@ -472,7 +489,8 @@ impl<'a> Responder<'_, 'a> {
         self.addresses(step, set, None)
     }
 
-    /// NODATA or (without a node) NXDOMAIN: the SOA tells how long that may be remembered (RFC 2308, 3).
+    /// Writes a NODATA response, or an NXDOMAIN response if `node` is `None`. The SOA gives the negative
+    /// caching TTL (RFC 2308, 3).
     pub(crate) fn negative(&mut self, step: &Step<'a>, node: Option<Node<'a>>) -> Result<(), Failed> {
         let Some(soa) = step.zone.set(Rtype::SOA) else {
             return Ok(());
@@ -484,7 +502,8 @@ impl<'a> Responder<'_, 'a> {
         self.deny(step, node)
     }
 
-    /// A name at or below a zone cut: the cut's NS and their addresses (RFC 1034, 4.3.2, 3b).
+    /// Writes the referral for a name at or below a zone cut: the cut's NS records and their glue (RFC 1034,
+    /// 4.3.2, step 3b).
     fn referral(&mut self, step: &Step<'a>, cut: Node<'a>, start: usize) -> Result<(), Failed> {
         let Some(servers) = cut.set(Rtype::NS) else {
             return Ok(());
@@ -494,15 +513,18 @@ impl<'a> Responder<'_, 'a> {
         self.addresses(step, servers, Some(start))
     }
 
-    /// Adds the addresses of a set's targets, as far as this zone knows them. It fails when an
-    /// address did not fit without which the cut at `cut` cannot be followed: RFC 9471, 3.1 wants TC then.
+    /// Adds the addresses of a set's targets to the additional section, if this zone has them.
+    ///
+    /// For a referral, `cut` is the offset of the zone cut in the name. Glue that is required to follow the
+    /// referral and does not fit truncates the response (RFC 9471, 3.1). Other addresses that do not fit are
+    /// omitted.
     fn addresses(&mut self, step: &Step<'a>, set: Set<'a>, cut: Option<usize>) -> Result<(), Failed> {
         self.prove_expansions()?;
         let mut signed = 0;
         let targets = set.rdatas().filter_map(|rdata| target(set.rtype, rdata));
         for name in targets.take(MAX_ADDITIONAL_LOOKUPS) {
             let found = self.step(name);
-            // What lies below a DNAME is not there (RFC 6672, 2.4).
+            // Names below a DNAME are occluded (RFC 6672, 2.4).
             let is_here = |found: &Step<'_>| found.zone.is(step.zone) && found.walk.redirect.is_none();
             let Some(found) = found.filter(is_here) else {
                 continue;
@@ -513,7 +535,8 @@ impl<'a> Responder<'_, 'a> {
                     .is_some_and(|cut| found.lower().ends_with(cut))
             });
             let below_cut = found.walk.cut.is_some();
-            // The walk hides nothing below a cut: a guest is told what it needs to get there, and no more.
+            // The walk does not filter names below a cut, so filter here: of another tenant's names, a guest
+            // gets only the required glue.
             if below_cut && !needed && self.guest.is_some_and(|guest| guest.is_foreign(found.lower())) {
                 continue;
             }
@@ -540,7 +563,10 @@ impl<'a> Responder<'_, 'a> {
     }
 }
 
+/// The result of answering one name of a CNAME chain.
 pub(crate) enum Found<'a> {
+    /// The chain ends here, with this response code and the result of writing the records.
     End(u16, Result<(), Failed>),
+    /// The chain continues at this CNAME target.
     Alias(&'a [u8]),
 }

@@ -1,11 +1,12 @@
-//! From records and running VMs to a tree of names.
+//! Builds the name tree from stored records and running VMs.
 //!
-//! Three things can stand at a name: stored records, a host (a running VM) and the addresses that point
-//! back at hosts. Each edit recomputes the one name it touches. Where they disagree the running VM wins:
-//! its A and AAAA replace stored ones and silence a stored CNAME, its PTR replaces a stored PTR; the stored
-//! records come back when it goes.
+//! A name's records have three main sources: stored records, a host (a running VM), and the PTR records
+//! generated from host addresses. Each edit recomputes only the name that it touches. In a conflict the
+//! running VM wins: its A and AAAA records replace stored ones and hide a stored CNAME, and its PTR replaces
+//! a stored PTR. The stored records are served again when the VM is removed.
 //!
-//! A host in a network of its own is seen by the guests of that network only; all others see what stands there beside it.
+//! A host in a private network is visible only to the guests of that network. All other clients see the
+//! name's remaining records.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -26,14 +27,13 @@ use crate::{
     tree::Snapshot,
 };
 
-/// A zone whose SOA and NS records are made here.
+/// The settings from which a zone's SOA and NS records are generated.
 #[derive(Clone, Debug)]
 pub struct ZoneSettings {
-    /// Name of the zone.
     pub apex: DnsName,
     /// Primary server, the SOA's MNAME.
     pub primary: DnsName,
-    /// Mailbox of who keeps the zone, the SOA's RNAME.
+    /// Mailbox of the zone's administrator, the SOA's RNAME.
     pub mailbox: DnsName,
     /// The zone's name servers, at least one.
     pub servers: Vec<DnsName>,
@@ -45,15 +45,12 @@ pub struct ZoneSettings {
     pub retry_s: u32,
     /// How long secondaries answer without a successful check, in seconds.
     pub expire_s: u32,
-    /// How long "does not exist" may be remembered, in seconds (RFC 2308).
+    /// How long resolvers may cache a negative response, in seconds (RFC 2308).
     pub negative_ttl_s: u32,
 }
 
 impl ZoneSettings {
-    /// The zone's SOA with a serial.
-    ///
-    /// # Errors
-    /// [`RrSetError`] when the time to live is out of range.
+    /// Builds the zone's SOA with the given serial. Fails if the TTL is out of range.
     pub fn soa(&self, serial: u32) -> Result<RrSet, RrSetError> {
         let mut soa = [self.primary.wire(), self.mailbox.wire()].concat();
         for field in [
@@ -68,29 +65,26 @@ impl ZoneSettings {
         RrSet::new(Rtype::SOA, self.ttl_s, vec![soa.into()])
     }
 
-    /// The zone's NS.
-    ///
-    /// # Errors
-    /// [`RrSetError`] when the time to live is out of range or there is no server.
+    /// Builds the zone's NS set. Fails if the TTL is out of range or there is no name server.
     pub fn ns(&self) -> Result<RrSet, RrSetError> {
         let servers = self.servers.iter().map(|server| server.wire().into());
         RrSet::new(Rtype::NS, self.ttl_s, servers.collect())
     }
 }
 
-/// A named machine that runs now.
+/// The addresses of a running VM in one network.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Host {
-    /// Its addresses.
     pub addresses: Vec<IpAddr>,
-    /// Time to live of its records, in seconds.
+    /// TTL of the generated records, in seconds.
     pub ttl_s: u32,
-    /// Number of the network whose guests see it; 0: everybody does.
+    /// ID of the private network whose guests see the host, or 0 if it is visible to all clients.
     pub network: u16,
 }
 
 impl Host {
-    /// Its A and AAAA records. None where there is no address, too many, or the TTL is out of range.
+    /// Returns the host's A and AAAA sets. A set is omitted if it would be empty or too large, or if the TTL
+    /// is out of range.
     #[must_use]
     pub fn records(&self) -> Vec<RrSet> {
         let mut v4 = Vec::new();
@@ -109,34 +103,37 @@ impl Host {
     }
 }
 
+/// The targets of generated PTR records: maps network ID and host name to the TTL.
 type Pointers = BTreeMap<(u16, DnsName), u32>;
 
-/// What a name's records were made from.
+/// The sources from which one name's records are computed.
 #[derive(Clone, Default)]
 struct Owner {
     soa: Option<RrSet>,
-    /// Records that come with the zone (its NS).
+    /// Apex records that are part of the zone definition (its NS set).
     fixed: Vec<RrSet>,
-    /// Records from the configuration, which stored ones replace.
+    /// Records from the configuration. Stored records override them.
     defaults: Vec<RrSet>,
-    /// Records of the keys that sign the zone.
+    /// DNSSEC key records of the zone.
     keys: Vec<RrSet>,
     stored: Vec<RrSet>,
-    /// One for each network that the machine is in.
+    /// One entry per network that the VM is attached to.
     hosts: Vec<Host>,
-    /// Hosts whose address this name is the reverse name of, by network, with their TTL.
+    /// The hosts whose address has this name as its reverse name.
     pointers: Pointers,
 }
 
-/// All zones, with what each name's records were made from. Clones share the tree until they are edited.
+/// The mutable state of all zones: the name tree and the sources of each name's records. Clones share the
+/// tree until they are edited.
 #[derive(Clone, Default)]
 pub struct Catalog {
-    /// Only names at which something else stands than what was stored; for all others the tree says both.
+    /// Has an entry only for names that have generated records, or whose served records differ from the
+    /// stored ones. For all other names, the tree holds exactly the stored records.
     owners: HashMap<DnsName, Owner>,
     tree: Snapshot,
-    /// What names that changed answered with before; `None`: that is not noted.
+    /// The previously served records of each changed name. `None` while change tracking is off.
     before: Option<BTreeMap<DnsName, Vec<RrSet>>>,
-    /// The inputs before the noted changes, if those replaced them.
+    /// The inputs from before the tracked changes, if they were replaced.
     inputs_before: Option<Arc<Inputs>>,
 }
 
@@ -149,13 +146,13 @@ impl std::fmt::Debug for Catalog {
 }
 
 impl Catalog {
-    /// An empty catalog: it refuses every question.
+    /// Creates an empty catalog, whose snapshots refuse every query.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// An empty catalog for a single zone: it takes little memory until it grows.
+    /// Creates an empty catalog for a single zone. It uses little memory until it grows.
     #[must_use]
     pub fn small() -> Self {
         Self {
@@ -166,11 +163,11 @@ impl Catalog {
         }
     }
 
-    /// Adds a zone with its SOA and NS records as [defaults](Self::set_defaults). The serial field of an SOA that is stored
-    /// at its apex is added to the snapshot's serial.
+    /// Adds a zone with its SOA and NS records as [defaults](Self::set_defaults). If an SOA is stored at the
+    /// apex, its serial field is an offset that is added to the snapshot's serial.
     ///
     /// # Errors
-    /// [`RrSetError`] when a time to live is out of range or there is no server.
+    /// Fails if the TTL is out of range or there is no name server.
     pub fn add_zone(&mut self, settings: &ZoneSettings) -> Result<(), RrSetError> {
         self.set_defaults(&settings.apex, vec![settings.soa(0)?, settings.ns()?]);
         Ok(())
@@ -181,8 +178,10 @@ impl Catalog {
         self.edit(name, |owner| owner.defaults = sets);
     }
 
-    /// Shows a name to all guests although it lies below a label that could be a tenant's, or hides it again. `top` is the
-    /// zone that tenants have in common. Each call with `false` must follow one with `true`.
+    /// Makes a name visible to all guests although it is below a label that could be a tenant's, or hides it
+    /// again. `top` is the parent of all tenant zones.
+    ///
+    /// Visibility is reference-counted, so each call with `false` must match an earlier call with `true`.
     pub fn set_common(&mut self, name: &DnsName, top: &DnsName, is_common: bool) {
         let common = Arc::make_mut(&mut self.tree.common);
         let ancestors = std::iter::successors(Some(name.wire()), |name| parent(name));
@@ -199,10 +198,10 @@ impl Catalog {
         }
     }
 
-    /// Adds a zone whose SOA is given as a record set, with other records at its apex.
+    /// Adds a zone from its SOA set and further apex records.
     ///
     /// # Errors
-    /// [`RrSetError::Data`] when `soa` is not an SOA.
+    /// [`RrSetError::Data`] if `soa` is not an SOA set.
     pub fn add_zone_records(
         &mut self,
         apex: &DnsName,
@@ -219,7 +218,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// Signs a zone, or no longer. Its keys' records stand at its top.
+    /// Enables signing of a zone, or disables it with `None`. The key records are published at the apex.
     pub fn set_signing(&mut self, apex: &DnsName, zone: Option<dnssec::Zone>) {
         let records = zone
             .as_ref()
@@ -234,7 +233,7 @@ impl Catalog {
         self.edit(apex, |owner| owner.keys = records);
     }
 
-    /// Sets what transfers depend on besides the records.
+    /// Sets the data that zone transfers depend on besides the records.
     pub fn set_inputs(&mut self, inputs: Inputs) {
         if self.tree.inputs.as_deref() != Some(&inputs) {
             let old = self.tree.inputs.replace(Arc::new(inputs));
@@ -242,7 +241,7 @@ impl Catalog {
         }
     }
 
-    /// Replaces the stored records of a name; none removes them.
+    /// Replaces the stored records of a name. An empty list removes them.
     pub fn set_records(&mut self, name: &DnsName, sets: Vec<RrSet>) {
         let served_otherwise = sets.iter().any(|set| match set.rtype() {
             Rtype::SOA => true,
@@ -256,6 +255,8 @@ impl Catalog {
         }
     }
 
+    /// Writes a name's served records to the tree. If changes are tracked, saves the old records on the
+    /// name's first change.
     fn put(&mut self, name: &DnsName, sets: &[RrSet]) {
         let is_first = |before: &BTreeMap<DnsName, _>| !before.contains_key(name);
         if self.before.as_ref().is_some_and(is_first) {
@@ -267,13 +268,13 @@ impl Catalog {
         self.tree.put(name, sets);
     }
 
-    /// Notes from now on what names answered with before they changed, or no longer.
+    /// Turns change tracking on or off, and discards the changes tracked so far.
     pub fn note_changes(&mut self, on: bool) {
         self.before = on.then(BTreeMap::new);
         self.inputs_before = None;
     }
 
-    /// The changes noted since the last look, as a step of a journal.
+    /// Returns the changes since the previous call as a journal entry.
     pub fn take_changes(&mut self, revision: i64) -> Step {
         let mut step = Step {
             revision,
@@ -287,12 +288,12 @@ impl Catalog {
         step
     }
 
-    /// Sets or removes the running machine that has a name, and the reverse names of its addresses.
+    /// Sets or removes the running VM with this name, and the PTR records for its addresses.
     pub fn set_host(&mut self, name: &DnsName, host: Option<Host>) {
         self.set_hosts(name, host.into_iter().collect());
     }
 
-    /// [`Self::set_host`] for a machine that is in several networks.
+    /// Like [`Self::set_host`], for a VM that is attached to several networks.
     pub fn set_hosts(&mut self, name: &DnsName, hosts: Vec<Host>) {
         let old = self
             .owners
@@ -325,6 +326,8 @@ impl Catalog {
         }
     }
 
+    /// Applies `change` to a name's sources, then recomputes its records for each affected private network
+    /// and for the main tree.
     fn edit(&mut self, name: &DnsName, change: impl FnOnce(&mut Owner)) {
         let mut owner = self.owners.remove(name).unwrap_or_else(|| Owner {
             stored: self.served(name),
@@ -355,7 +358,7 @@ impl Catalog {
         self.put(name, &sets);
     }
 
-    /// The records stored at a name by [`Catalog::set_records`].
+    /// Returns the records that [`Catalog::set_records`] stored at a name.
     #[must_use]
     pub fn stored(&self, name: &DnsName) -> Vec<RrSet> {
         match self.owners.get(name) {
@@ -364,7 +367,7 @@ impl Catalog {
         }
     }
 
-    /// All that [`Catalog::set_records`] has stored, in no order, in pieces of which none is empty.
+    /// Returns all records stored by [`Catalog::set_records`], unordered, in non-empty batches.
     pub fn all_stored(&self) -> impl Iterator<Item = NameRows> {
         const PIECE_NAMES: usize = 4096;
         let shared = self.owners.iter().filter(|(_, owner)| !owner.stored.is_empty());
@@ -379,12 +382,13 @@ impl Catalog {
         }))
     }
 
-    /// Makes room for so many more bytes of [`NameRows`], which saves moving the first ones again and again.
+    /// Reserves memory for `bytes` more bytes of [`NameRows`], to avoid repeated reallocation during a bulk
+    /// load.
     pub fn reserve(&mut self, bytes: usize) {
         self.tree.reserve(bytes);
     }
 
-    /// [`Catalog::set_records`] for each of these names, several times as fast.
+    /// Equivalent to calling [`Catalog::set_records`] for each name, but several times faster.
     pub fn store_all(&mut self, names: &NameRows) {
         for row in node::rows(names.bytes()) {
             let is_plain = row.sets().next().is_some() && !row.is_apex() && row.set(Rtype::CNAME).is_none();
@@ -396,7 +400,7 @@ impl Catalog {
         }
     }
 
-    /// What a name would answer with if these records were stored at it.
+    /// Returns the records that would be served at a name if `stored` were its stored records.
     #[must_use]
     pub fn served_with(&self, name: &DnsName, stored: Vec<RrSet>) -> Vec<RrSet> {
         let made = self
@@ -407,13 +411,13 @@ impl Catalog {
         combined(made, &stored)
     }
 
-    /// What a name answers with.
+    /// Returns the records that are served at a name.
     #[must_use]
     pub fn served(&self, name: &DnsName) -> Vec<RrSet> {
         self.tree.sets(name)
     }
 
-    /// The state now, under a serial number. Cheap: it shares the tree.
+    /// Returns the current state with the given serial. This is cheap, because the snapshot shares the tree.
     #[must_use]
     pub fn snapshot(&self, serial: u32) -> Snapshot {
         let mut snapshot = self.tree.clone();
@@ -423,7 +427,7 @@ impl Catalog {
 }
 
 impl Owner {
-    /// Whether nothing but stored records is known of the name.
+    /// Whether stored records are the name's only source.
     fn is_plain(&self) -> bool {
         self.soa.is_none()
             && self.fixed.is_empty()
@@ -433,19 +437,21 @@ impl Owner {
             && self.pointers.is_empty()
     }
 
-    /// What the name answers with, by the precedence in the module's header.
+    /// Returns the records served outside private networks, by the precedence in the module documentation.
     fn records(&self) -> Vec<RrSet> {
         combined(self.made(0, &self.stored), &self.stored)
     }
 
-    /// Networks of their own in which a host has the name, or its address.
+    /// Returns the private networks in which a host has this name, or the address that it is the reverse name
+    /// of.
     fn networks(&self) -> BTreeSet<u16> {
         let hosts = self.hosts.iter().map(|host| host.network);
         let all = hosts.chain(self.pointers.keys().map(|(network, _)| *network));
         all.filter(|network| *network > 0).collect()
     }
 
-    /// Records made from the zone's settings, and from host and pointers of a network.
+    /// Returns the records generated from the zone's settings and from the hosts and PTR targets of
+    /// `network`.
     fn made(&self, network: u16, stored: &[RrSet]) -> Vec<RrSet> {
         let zone = self.soa.iter().chain(&self.fixed).chain(&self.keys);
         let mut sets: Vec<RrSet> = zone.cloned().collect();
@@ -467,7 +473,7 @@ impl Owner {
     }
 }
 
-/// Whether stored records of a type take the place of a default of another.
+/// Whether stored records of type `stored` override a default of type `default`.
 #[must_use]
 pub fn replaces(stored: Rtype, default: Rtype) -> bool {
     stored == default
@@ -475,10 +481,11 @@ pub fn replaces(stored: Rtype, default: Rtype) -> bool {
             && matches!(stored, Rtype::A | Rtype::AAAA | Rtype::CNAME))
 }
 
-/// What stands at a name: what is made, and of what is stored that which may stand beside it.
+/// Merges the generated records `sets` with the stored records that do not conflict with them.
 #[must_use]
 pub fn combined(mut sets: Vec<RrSet>, stored: &[RrSet]) -> Vec<RrSet> {
-    // Nothing stands beside a CNAME (RFC 1034, 3.6.2), and the SOA belongs to the zone.
+    // A CNAME cannot coexist with other records (RFC 1034, 3.6.2), and the SOA comes only from the zone
+    // definition.
     let crowded = !sets.is_empty();
     for stored in stored {
         let rtype = stored.rtype();
@@ -488,7 +495,7 @@ pub fn combined(mut sets: Vec<RrSet>, stored: &[RrSet]) -> Vec<RrSet> {
         }
     }
     if sets.iter().any(|set| set.rtype() == Rtype::CNAME) {
-        // A signed copy has these beside it (RFC 4035, 2.5).
+        // A presigned zone has RRSIG and NSEC records next to a CNAME (RFC 4035, 2.5).
         sets.retain(|set| matches!(set.rtype(), Rtype::CNAME | Rtype::RRSIG | Rtype::NSEC));
     }
     sets

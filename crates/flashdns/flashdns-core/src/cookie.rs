@@ -1,37 +1,38 @@
-//! DNS cookies (RFC 7873, RFC 9018): a client that returns ours has the address that it says it has.
+//! DNS cookies (RFC 7873, RFC 9018). A client that returns a valid server cookie proves that its source
+//! address is not spoofed.
 //!
 //! ```text
-//!   server cookie: version 1 | 0 0 0 | seconds (4) | SipHash-2-4 of client cookie, the above and the address (8)
+//!   server cookie: version 1 | 0 0 0 | Unix time (4) | SipHash-2-4 of client cookie, preceding fields and address (8)
 //! ```
-//! Every server makes and knows the same cookies, since all have the same secrets. Making and checking keep nothing.
+//! All servers share the same secrets, so each accepts the cookies of the others. Creating and validating a
+//! cookie is stateless.
 
 use std::net::IpAddr;
 
 use crate::serial;
 
-/// A secret.
+/// The SipHash key for server cookies.
 pub type Secret = [u8; 16];
-/// Bytes of a client's cookie.
 pub(crate) const CLIENT: usize = 8;
-/// Bytes of the cookies that we make.
+/// Length of the server cookies that this server creates.
 pub(crate) const SERVER: usize = 16;
-/// A cookie older than this is made anew (RFC 9018, 4.3).
+/// A cookie older than this is replaced with a new one (RFC 9018, 4.3).
 const RENEW_S: u32 = 1800;
-/// A cookie older than this counts as none.
+/// A cookie older than this is invalid.
 const MAX_AGE_S: u32 = 3600;
-/// How far a cookie may be from the future: clocks of servers differ.
+/// How far in the future a cookie's timestamp may be, to allow for clock skew between servers.
 const MAX_AHEAD_S: u32 = 300;
 
-/// What answering needs to know of cookies: secrets, time, and who asks.
+/// The inputs for creating and validating the server cookie of one query.
 #[derive(Clone, Copy, Debug)]
 pub struct Cookies<'s> {
-    /// The secret that cookies are made with.
+    /// The secret for new cookies.
     pub current: &'s Secret,
-    /// Secrets whose cookies are good as well: the one before, the one to come.
+    /// Other accepted secrets: the previous one and the next one.
     pub others: &'s [Secret],
-    /// Seconds since 1970, of which the low 32 bits count.
+    /// The low 32 bits of the current Unix time.
     pub now_s: u32,
-    /// Where the query came from.
+    /// The source address of the query.
     pub client: IpAddr,
 }
 
@@ -39,12 +40,12 @@ pub struct Cookies<'s> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Sent<'q> {
     pub(crate) client: &'q [u8; 8],
-    /// 8 to 32 bytes, or none.
+    /// The server cookie: 8 to 32 bytes, or empty.
     pub(crate) server: &'q [u8],
 }
 
 impl<'q> Sent<'q> {
-    /// Reads the option's data; `None`: it is malformed (RFC 7873, 5.2.2).
+    /// Parses the option's data. Returns `None` if it is malformed (RFC 7873, 5.2.2).
     pub(crate) fn read(data: &'q [u8]) -> Option<Self> {
         let (client, server) = data.split_first_chunk()?;
         matches!(server.len(), 0 | 8..=32).then_some(Self { client, server })
@@ -52,12 +53,13 @@ impl<'q> Sent<'q> {
 }
 
 impl Cookies<'_> {
-    /// Whether a client has returned a cookie of ours.
+    /// Whether the option has a server cookie that is not expired and was created for this client with an
+    /// accepted secret.
     pub(crate) fn is_good(&self, sent: Sent<'_>) -> bool {
         let Some((head, hash)) = sent.server.split_first_chunk::<8>() else {
             return false;
         };
-        // Unused bytes are covered by the hash, whatever they are (RFC 9018, 4.2).
+        // The reserved bytes may have any value; the hash covers them (RFC 9018, 4.2).
         let [1, _, _, _, time @ ..] = *head else {
             return false;
         };
@@ -73,14 +75,15 @@ impl Cookies<'_> {
         let mut is_ours = false;
         for secret in secrets {
             let expected = self.hash(secret, sent.client, *head);
-            // Both sides are hashes under a secret; comparing whole words tells nothing of a part.
+            // Compare whole words, so that timing does not reveal how many bytes of the hash matched.
             is_ours |= hash.len() == 8
                 && u64::from_ne_bytes(expected) == u64::from_ne_bytes(hash.try_into().unwrap_or([0; 8]));
         }
         is_timely && is_ours
     }
 
-    /// The server's cookie to send: the one returned while it is young, else a new one.
+    /// Returns the server cookie for the response: the one that the client sent if it is valid and recent,
+    /// otherwise a new one.
     pub(crate) fn make(&self, sent: Sent<'_>) -> [u8; 16] {
         if let Ok(known) = <[u8; 16]>::try_from(sent.server)
             && let [1, _, _, _, a, b, c, d, ..] = known
@@ -120,7 +123,7 @@ impl Cookies<'_> {
     }
 }
 
-/// SipHash-2-4 (Aumasson and Bernstein), as RFC 9018 wants it.
+/// SipHash-2-4 (Aumasson and Bernstein), which RFC 9018 requires.
 fn siphash_2_4(key: &Secret, data: &[u8]) -> u64 {
     fn round(v: &mut [u64; 4]) {
         let [a, b, c, d] = v;
@@ -181,7 +184,7 @@ mod tests {
         digits.try_into().unwrap()
     }
 
-    /// From the reference implementation: key 00..0f, data 00..0e.
+    /// Test vectors from the reference implementation: key 00..0f, data 00..0e.
     #[test]
     fn siphash_is_siphash() {
         let key: [u8; 16] = std::array::from_fn(|at| u8::try_from(at).unwrap());
@@ -190,7 +193,7 @@ mod tests {
         assert_eq!(siphash_2_4(&key, &[]), 0x726f_db47_dd0e_0e31);
     }
 
-    /// RFC 9018, appendix A.
+    /// Test vectors from RFC 9018, appendix A.
     #[test]
     fn the_examples_of_rfc_9018() {
         let secret = bytes("e5e973e5a6b2a43f48e7dc849e37bfcf");
@@ -210,7 +213,7 @@ mod tests {
             client: &client,
             server,
         };
-        // Half an hour later it is still good, and is renewed when it is older.
+        // The cookie is valid for an hour, and is renewed after half an hour.
         let later = |seconds: u32| Cookies {
             now_s: 1_559_731_985 + seconds,
             ..cookies
@@ -223,7 +226,7 @@ mod tests {
             ..cookies
         };
         assert!(!early.is_good(sent(&made)));
-        // Reserved bytes that another implementation filled.
+        // A cookie from another implementation, with non-zero reserved bytes.
         let other = Cookies {
             now_s: 1_559_728_085,
             client: "203.0.113.203".parse().unwrap(),
@@ -240,7 +243,7 @@ mod tests {
         };
         assert!(!too_late.is_good(filled));
         assert_ne!(too_late.make(filled)[..], *filled.server);
-        // Another secret makes, the old one is still known; another address is another client.
+        // After a secret rotation the old cookie is still valid, but not from another address.
         let fresh = [9; 16];
         let rolled = Cookies {
             current: &fresh,

@@ -1,6 +1,7 @@
-//! The copy of a zone as it lies on disk: the tree's rows of its names, one behind the other, the zone's top first.
+//! Packed encodings of names and their records, as concatenated rows of the name tree.
 //!
-//! Put back they are in place in a fraction of the time, and of the memory, that a transfer takes.
+//! A secondary zone is stored on disk in this form, with the apex first. Loading it takes a fraction of the
+//! time and memory of a zone transfer.
 
 use std::fmt;
 
@@ -12,30 +13,30 @@ use crate::{
     tree::Snapshot,
 };
 
-/// Names with their records, packed: a million take about 50 MiB.
+/// Names with their records in packed form. A million names take about 50 MiB.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct NameRows(Vec<u8>);
 
 impl NameRows {
-    /// Takes back what [`NameRows::bytes`] gave.
+    /// Wraps bytes that [`NameRows::bytes`] returned.
     #[must_use]
     pub fn read(bytes: Vec<u8>) -> Self {
         Self(bytes)
     }
 
-    /// What to keep.
+    /// Returns the encoded form, for storage.
     #[must_use]
     pub fn bytes(&self) -> &[u8] {
         &self.0
     }
 
-    /// Adds a name, with one set of each type at most.
+    /// Appends a name. `sets` must have at most one set per type.
     pub(crate) fn push(&mut self, name: &DnsName, sets: &[RrSet]) {
         let fits = node::write(&mut self.0, name.wire(), 0, sets);
         assert!(fits, "a row counts as many sets as there are types");
     }
 
-    /// The names in the order in which they were added.
+    /// Iterates over the names in insertion order.
     pub fn iter(&self) -> impl Iterator<Item = (DnsName, Vec<RrSet>)> {
         node::rows(&self.0).filter_map(|row| Some((DnsName::from_wire(row.name()).ok()?, row.to_sets())))
     }
@@ -55,7 +56,7 @@ impl fmt::Debug for NameRows {
     }
 }
 
-/// All names of a copy with their records.
+/// All names and records of a secondary zone in packed form, with the apex first.
 #[derive(Clone, PartialEq, Eq)]
 pub struct CopyRows {
     soa: RrSet,
@@ -71,7 +72,7 @@ impl fmt::Debug for CopyRows {
 }
 
 impl CopyRows {
-    /// Those of a copy in a snapshot; `None`: there is no such copy.
+    /// Extracts the zone at `apex` from a snapshot. Returns `None` if there is no such zone.
     #[must_use]
     pub fn of(snapshot: &Snapshot, apex: &DnsName) -> Option<Self> {
         let top = snapshot.node(apex.wire())?;
@@ -89,26 +90,25 @@ impl CopyRows {
         Self::read(bytes)
     }
 
-    /// Takes back what [`CopyRows::bytes`] gave; `None`: that is no zone.
+    /// Wraps bytes that [`CopyRows::bytes`] returned. Returns `None` if the first row has no SOA.
     #[must_use]
     pub fn read(bytes: Vec<u8>) -> Option<Self> {
         let soa = node::rows(&bytes).next()?.set(Rtype::SOA)?.to_owned()?;
         Some(Self { soa, bytes })
     }
 
-    /// What to keep.
+    /// Returns the encoded form, for storage.
     #[must_use]
     pub fn bytes(&self) -> &[u8] {
         &self.bytes
     }
 
-    /// The zone's SOA.
     #[must_use]
     pub fn soa(&self) -> &RrSet {
         &self.soa
     }
 
-    /// The names, the zone's top first.
+    /// Iterates over the rows, starting with the apex.
     pub(crate) fn rows(&self) -> impl Iterator<Item = Node<'_>> {
         node::rows(&self.bytes)
     }

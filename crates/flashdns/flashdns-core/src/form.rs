@@ -1,7 +1,8 @@
-//! What the data of each type looks like: one table for reading and for writing it.
+//! Converts RDATA between presentation and wire format. One table of fields per record type drives both
+//! directions.
 //!
-//! A type that is not in the table is written in RFC 3597's form only. LOC, the parameters of SVCB and HTTPS, and
-//! the [`special`] fields of rarer types have files of their own.
+//! Types that are not in the table support only the generic format of RFC 3597. LOC, the parameters of SVCB
+//! and HTTPS, and the [`special`] fields of rarer types have their own modules.
 
 mod special;
 
@@ -18,25 +19,25 @@ use special::Special;
 /// One word or quoted string.
 #[derive(Clone, Debug)]
 pub(crate) struct Token<'t> {
-    /// As written, without the quotes.
+    /// The source text, without the quotes.
     pub(crate) raw: &'t str,
-    /// With its escapes replaced.
+    /// The bytes with escape sequences decoded.
     pub(crate) bytes: Vec<u8>,
-    /// Where it starts in the whole text.
+    /// Byte offset of the token in the input.
     pub(crate) at: usize,
-    /// A word with quotes behind its `=`, as only SVCB has them: `alpn="h2,h3"`.
+    /// Whether the token is a key with a quoted value, which only SVCB allows: `alpn="h2,h3"`.
     pub(crate) is_pair: bool,
     pub(crate) is_quoted: bool,
 }
 
-/// How names in data are read.
+/// How domain names in RDATA are parsed.
 #[derive(Clone, Copy)]
 pub(crate) enum Names<'o> {
-    /// They are whole, with or without a last dot, and become lower case.
+    /// Names are absolute, with or without a trailing dot, and are converted to lower case.
     Absolute,
-    /// Without a last dot they lie below this one; letters stay as they are.
+    /// Names without a trailing dot are relative to this origin. Case is preserved.
     Below(&'o DnsName),
-    /// The caller reads them into wire form.
+    /// The given function converts each name to wire format.
     With(&'o dyn Fn(&Token<'_>) -> Result<Vec<u8>, String>),
 }
 
@@ -52,39 +53,40 @@ impl Names<'_> {
     }
 }
 
-/// What is wrong with a text.
+/// A syntax error in RDATA text.
 #[derive(Debug)]
 pub(crate) struct Wrong {
-    /// Which token; none: what is missing stands behind the last.
+    /// Index of the offending token, or `None` if the input ends too early.
     pub(crate) token: Option<usize>,
     pub(crate) reason: String,
 }
 
+/// The syntax of one RDATA field.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Field {
     Name,
     U8,
     U16,
     U32,
-    /// Seconds, also as `1h30m`.
+    /// A duration in seconds, or with units as in `1h30m`.
     Period,
     V4,
     V6,
     /// A string of at most 255 bytes.
     Text,
-    /// Letters and digits, at least one, with a length in front (RFC 8659, 4.1).
+    /// A non-empty alphanumeric string with a length prefix (RFC 8659, 4.1).
     Tag,
-    /// One or more strings. A longer one than 255 bytes is split, as PowerDNS does.
+    /// One or more strings. A string longer than 255 bytes is split, as in PowerDNS.
     Texts,
-    /// One string without a length.
+    /// One string without a length prefix, up to the end of the RDATA.
     Rest,
-    /// Hexadecimal digits to the end, spaces allowed.
+    /// Hexadecimal digits up to the end of the input. Spaces are allowed.
     Hex,
-    /// Base64 to the end, spaces allowed.
+    /// Base64 up to the end of the input. Spaces are allowed.
     Base64,
-    /// Parameters of SVCB to the end, perhaps none.
+    /// Zero or more SVCB parameters up to the end of the input.
     Params,
-    /// A field that takes as many words as it needs.
+    /// A field with its own parser, which consumes as many tokens as it needs.
     Other(Special),
 }
 
@@ -92,7 +94,7 @@ use Field::{Base64, Hex, Name, Other, Params, Period, Rest, Tag, Text, Texts, U8
 
 const ALGORITHM: Field = Other(Special::Algorithm);
 
-/// Fields of a type's data, and what to tell whoever got it wrong.
+/// Returns the RDATA fields of a type, and a syntax hint for error messages.
 fn form(rtype: Rtype) -> Option<(&'static [Field], &'static str)> {
     const KEY: &[Field] = &[U16, U8, ALGORITHM, Base64];
     const DIGEST: &[Field] = &[U16, ALGORITHM, Other(Special::DigestType), Hex];
@@ -227,7 +229,7 @@ pub(crate) const LOC: Rtype = Rtype(29);
 pub(crate) const SPF: Rtype = Rtype(99);
 const GENERIC: &str = "write `\\#`, the number of bytes, and two hexadecimal digits for each";
 
-/// Reads a record's data into wire form.
+/// Parses a record's RDATA into wire format.
 pub(crate) fn parse(rtype: Rtype, tokens: &[Token<'_>], names: Names<'_>) -> Result<Vec<u8>, Wrong> {
     let whole = |reason: String| Wrong {
         token: Some(0),
@@ -256,11 +258,12 @@ pub(crate) fn parse(rtype: Rtype, tokens: &[Token<'_>], names: Names<'_>) -> Res
         (tokens, Some((fields, hint))) => typed(fields, hint, tokens, names)?,
         (_, None) => return Err(whole(GENERIC.to_owned())),
     };
-    // Also proves that the data has its type's form when it came as hexadecimal digits.
+    // This also validates RDATA that was given in the generic hexadecimal format.
     RrSet::new(rtype, 0, vec![wire.clone().into()]).map_err(|error| whole(error.to_string()))?;
     Ok(wire)
 }
 
+/// Parses the generic format of RFC 3597: a length followed by hexadecimal digits.
 fn generic(length: &Token<'_>, hex: &[Token<'_>]) -> Option<Vec<u8>> {
     let wire = digits(hex)?;
     (length.raw.parse() == Ok(wire.len())).then_some(wire)
@@ -291,6 +294,7 @@ fn unhex(digits: &[u8]) -> Option<Vec<u8>> {
     digits.chunks(2).map(pair).collect()
 }
 
+/// Parses `tokens` as the given sequence of fields.
 fn typed(fields: &[Field], hint: &str, mut tokens: &[Token<'_>], names: Names<'_>) -> Result<Vec<u8>, Wrong> {
     let mut wire = Vec::new();
     let count = tokens.len();
@@ -345,12 +349,13 @@ fn typed(fields: &[Field], hint: &str, mut tokens: &[Token<'_>], names: Names<'_
 }
 
 fn decimal<T: std::str::FromStr>(text: &str) -> Option<T> {
-    // `+1` is a number to Rust only.
+    // `str::parse` accepts a leading `+`, but the presentation format does not.
     let is_plain = text.bytes().all(|digit| digit.is_ascii_digit());
     text.parse().ok().filter(|_| is_plain)
 }
 
-/// Writes one field. The error is a reason of its own, where there is one.
+/// Parses one field and appends it to `wire`. The error has a message if there is a more specific one than
+/// the type's hint.
 fn put(
     field: Field,
     first: &Token<'_>,
@@ -387,21 +392,21 @@ fn put(
         }
         Rest => wire.extend(&first.bytes),
         Hex => wire.extend(digits(used).ok_or(None)?),
-        // Read in `typed`, as a whole.
+        // These are handled by `typed`.
         Params | Other(_) => {}
         Base64 => wire.extend(unbase64(&joined(used)).ok_or(None)?),
     }
     Ok(())
 }
 
-/// Appends bytes behind their length.
+/// Appends `bytes` with a length prefix. Returns `None` if there are more than 255.
 fn put_string(bytes: &[u8], wire: &mut Vec<u8>) -> Option<()> {
     wire.push(u8::try_from(bytes.len()).ok()?);
     wire.extend(bytes);
     Some(())
 }
 
-/// Seconds: a number, or numbers with the units `w d h m s`, as in `1h30m`.
+/// Parses a duration in seconds: a plain number, or numbers with the units `w d h m s`, as in `1h30m`.
 pub(crate) fn period(text: &str) -> Option<u32> {
     let mut total = 0_u32;
     let mut number = None;
@@ -464,7 +469,8 @@ pub(crate) fn base64(bytes: &[u8]) -> String {
     text
 }
 
-/// The presentation format of data; `None` where its type has no form, or the data is not of that form.
+/// Formats RDATA in presentation format. Returns `None` if the type has no field layout or the data does not
+/// match it.
 pub(crate) fn show(rtype: Rtype, rdata: &[u8]) -> Option<String> {
     if rtype == LOC {
         return loc::show(rdata);
@@ -495,7 +501,8 @@ pub(crate) fn show(rtype: Rtype, rdata: &[u8]) -> Option<String> {
         shown.push(show_field(*field, mine)?);
     }
     let shown = rest.is_empty().then(|| shown.join(" "))?;
-    // Special fields have encodings that text cannot tell apart, such as padded bitmaps.
+    // Special fields can have several encodings with the same text, such as padded bitmaps. Use the text only
+    // if it parses back to the same bytes.
     let reads_back = || {
         let wire = |tokens: Vec<Token<'_>>| parse(rtype, &tokens, Names::Below(&DnsName::root())).ok();
         text::tokens(&shown).ok().and_then(wire).as_deref() == Some(rdata)
@@ -519,7 +526,7 @@ fn show_field(field: Field, bytes: &[u8]) -> Option<String> {
         Text => quoted(bytes.get(1..)?),
         Texts => show_strings(bytes)?,
         Rest => quoted(bytes),
-        // Nothing cannot be written as a word.
+        // An empty value has no token that could represent it.
         Hex | Base64 if bytes.is_empty() => return None,
         Params | Other(_) => return None,
         Hex => hex(bytes),

@@ -1,10 +1,11 @@
-//! Questions that other servers answer: what to ask them, what they say, and how long that may be kept.
+//! Forwarding to upstream resolvers: builds the queries, parses the responses and caches them.
 //!
 //! ```text
-//!   query ── Asked::read ── query ──> upstream ── Answer::read ──> Cache ── write ──> reply, and the next ones
+//!   client query ──> ForwardQuery ──> upstream ──> UpstreamResponse ──> Cache ──> responses to this and later clients
 //! ```
-//! A reply is taken apart and written anew for each client: nothing that an upstream put into its message but the records
-//! gets through. Nothing here decides whose questions are passed on, nor to whom.
+//! An upstream's response is parsed and then written again for each client, so only its records, response
+//! code and AD bit are passed on. This module does not decide whose queries are forwarded, or to which
+//! upstream.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -26,22 +27,22 @@ const RECURSION_DESIRED: u16 = 0x0100;
 const RECURSION_AVAILABLE: u16 = 0x0080;
 const AUTHENTIC_DATA: u16 = 0x0020;
 const CHECKING_DISABLED: u16 = 0x0010;
-/// Seconds for which a failure is kept, so that nobody is asked again at once (RFC 9520, 3.2).
+/// How long a failure is cached, so that upstreams are not queried again immediately (RFC 9520, 3.2).
 const FAILURE_S: u32 = 5;
 
-/// What is asked for: the same for all clients that may have the same answer.
+/// A query to forward. It is also the cache key: clients with equal values may share a response.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Asked {
     name: DnsName,
     rtype: Rtype,
     dnssec_ok: bool,
     checking_disabled: bool,
-    /// Whose guests ask.
+    /// The tenant whose guests sent the query. Each tenant has separate cache entries.
     tenant: Option<DnsName>,
 }
 
 impl Asked {
-    /// The question of a query that wants recursion; `None`: it wants none, or nothing that can be passed on.
+    /// Parses a client's query. Returns `None` if it does not request recursion or cannot be forwarded.
     #[must_use]
     pub fn read(query: &[u8]) -> Option<Self> {
         let (_, flags) = message::header(query)?;
@@ -61,7 +62,7 @@ impl Asked {
         })
     }
 
-    /// A question for a name's records of one type.
+    /// Creates a query for one name and type, without the DO and CD bits.
     #[must_use]
     pub fn new(name: DnsName, rtype: Rtype) -> Self {
         Self {
@@ -73,8 +74,8 @@ impl Asked {
         }
     }
 
-    /// The same question asked by a tenant's guests. Its answer is kept for them alone: by its age others could tell who asks
-    /// for what.
+    /// Scopes the query to a tenant. Its response is cached for that tenant only, because the age of a shared
+    /// entry would reveal which names other tenants look up.
     #[must_use]
     pub fn by(self, tenant: Option<&DnsName>) -> Self {
         Self {
@@ -83,25 +84,23 @@ impl Asked {
         }
     }
 
-    /// The type.
     #[must_use]
     pub fn rtype(&self) -> Rtype {
         self.rtype
     }
 
-    /// The name.
     #[must_use]
     pub fn name(&self) -> &DnsName {
         &self.name
     }
 
-    /// The same question about another name.
+    /// Returns the same query for another name.
     #[must_use]
     pub fn about(&self, name: DnsName) -> Self {
         Self { name, ..self.clone() }
     }
 
-    /// The query for an upstream.
+    /// Encodes the query for an upstream.
     #[must_use]
     pub fn query(&self, id: [u8; 2]) -> Vec<u8> {
         let checking = if self.checking_disabled {
@@ -115,7 +114,7 @@ impl Asked {
         query.extend_from_slice(self.name.wire());
         query.extend(self.rtype.0.to_be_bytes());
         query.extend(CLASS_IN.to_be_bytes());
-        // RFC 6891: the root, OPT, the size that is taken, version 0, DO, no options.
+        // The OPT record (RFC 6891): root owner, type, UDP payload size, version 0, DO bit, no options.
         let [.., high, low] = MAX_UDP_REPLY.to_be_bytes();
         let wants = if self.dnssec_ok { 0x80 } else { 0 };
         query.extend([0, 0, 41, high, low, 0, 0, wants, 0, 0, 0]);
@@ -123,48 +122,47 @@ impl Asked {
     }
 }
 
-/// Why an upstream's message is not the answer.
+/// The reason why a message from an upstream cannot be used as the response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NoAnswer {
-    /// Somebody else's, or to another question: to be passed over.
+    /// The message is not a response with the query's ID and question. The caller should ignore it.
     #[error("the reply does not match the query")]
     Foreign,
-    /// It was cut short: to be asked for over TCP.
+    /// The TC flag is set. The caller should retry over TCP.
     #[error("the reply is truncated")]
     Truncated,
-    /// It cannot be read.
     #[error("the reply is malformed")]
     Malformed,
 }
 
-/// Whether a reply may end in an alias that leads out of its zone: a cheap look.
+/// Cheap check of whether a response may end in a CNAME whose target is outside its zone.
 #[must_use]
 pub fn may_lead_on(reply: &[u8]) -> bool {
     let reader = Reader::new(reply);
-    // Where there is nothing, the authority section says for how long.
-    if reader.count(1) == 0 || reader.count(2) != 0 {
+    // A negative response is complete. It is recognized by the SOA in its authority section.
+    if reader.answer_count() == 0 || reader.authority_count() != 0 {
         return false;
     }
     let first = message::question(reply).and_then(|(question, at)| {
         let fixed = message::skip_name(reply, at)?;
         Some((question.rtype, Rtype(wire::u16_at(reply, fixed)?)))
     });
-    // A chain of aliases begins with one.
+    // A chain starts with a CNAME or DNAME, so checking the first record is enough.
     first.is_some_and(|(asked, first)| matches!(first, Rtype::CNAME | Rtype::DNAME) && asked != first)
 }
 
-/// An upstream's answer, or as much of one as is known.
+/// A parsed response from an upstream. It may be partial while a CNAME chain is being followed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Answer {
     rcode: u16,
     is_authentic: bool,
     records: Vec<(Section, Rr)>,
-    /// Seconds for which it may be kept.
+    /// How long the response may be cached, in seconds.
     lifetime_s: u32,
 }
 
 impl Answer {
-    /// The answer of whom nobody answers.
+    /// The SERVFAIL response to use when no upstream responds.
     #[must_use]
     pub fn failure() -> Self {
         Self {
@@ -175,14 +173,11 @@ impl Answer {
         }
     }
 
-    /// Reads the reply to a query of this id.
-    ///
-    /// # Errors
-    /// [`NoAnswer`].
+    /// Parses `reply` and checks that it matches the query and its `id`.
     pub fn read(asked: &Asked, id: [u8; 2], reply: &[u8]) -> Result<Self, NoAnswer> {
         let (given, flags) = message::header(reply).ok_or(NoAnswer::Foreign)?;
         let mut reader = Reader::new(reply);
-        if given != id || !flags.is_response() || reader.count(0) != 1 {
+        if given != id || !flags.is_response() || reader.question_count() != 1 {
             return Err(NoAnswer::Foreign);
         }
         let question = reader.question().ok_or(NoAnswer::Foreign)?;
@@ -199,7 +194,7 @@ impl Answer {
         {
             for _ in 0..reader.count(at + 1) {
                 let record = reader.record().ok_or(NoAnswer::Malformed)?;
-                // OPT, and signatures of this one message, are between it and us.
+                // OPT and TSIG records apply to one hop only and are not passed on.
                 if record.rtype.is_meta() || record.class != CLASS_IN {
                     continue;
                 }
@@ -223,23 +218,23 @@ impl Answer {
         Ok(answer)
     }
 
-    /// Whether another upstream may know more.
+    /// Whether the upstream failed, so that another one should be tried.
     #[must_use]
     pub fn is_failure(&self) -> bool {
         !matches!(self.rcode, rcode::NOERROR | rcode::NXDOMAIN)
     }
 
-    /// The addresses of type `rtype` that it comes to, `age_s` seconds after it was read.
+    /// Returns the addresses of type `rtype` at the end of the CNAME chain, with the TTL reduced by `age_s`.
     #[must_use]
     pub fn addresses(&self, rtype: Rtype, age_s: u32) -> Addresses {
         let of = |wanted: Section| self.records.iter().filter(move |(section, _)| *section == wanted);
         let answers = of(Section::Answer);
-        // The way there may change before they do.
+        // Use the lowest TTL of the chain, because a CNAME may expire before the addresses do.
         let ttl_s = answers.clone().map(|(_, rr)| rr.ttl_s).min().unwrap_or(0);
         let found = answers.filter(|(_, rr)| rr.rtype == rtype);
         let found: Vec<_> = found.map(|(_, rr)| rr.rdata.clone()).collect();
-        let has = |wanted: Rtype| of(Section::Authority).any(|(_, rr)| rr.rtype == wanted);
-        // A referral does not say that there are none (RFC 2308, 2.2).
+        let has = |record_type: Rtype| of(Section::Authority).any(|(_, rr)| rr.rtype == record_type);
+        // A referral does not prove that the name has no addresses (RFC 2308, 2.2).
         let is_referral = self.rcode == rcode::NOERROR && has(Rtype::NS) && !has(Rtype::SOA);
         if self.is_failure() || (found.is_empty() && is_referral) {
             return Addresses::unknown();
@@ -256,7 +251,8 @@ impl Answer {
         answers.filter_map(|(_, rr)| crate::rr::ip_address(rr.rtype, &rr.rdata))
     }
 
-    /// The name at the end of an alias that says nothing about it; `None`: the answer is whole.
+    /// Returns the target of a final CNAME that the response does not resolve, or `None` if the response is
+    /// complete.
     #[must_use]
     pub fn leads_to(&self, asked: &Asked) -> Option<DnsName> {
         let is_whole =
@@ -275,7 +271,8 @@ impl Answer {
         DnsName::from_wire(&last.rdata).ok()
     }
 
-    /// This answer, which ends in an alias or is empty, and what is known of the name where that leads.
+    /// Appends `rest`, the response for the target of this response's final CNAME, with its TTLs reduced by
+    /// `age_s`. `self` may also be empty.
     #[must_use]
     pub fn followed_by(mut self, rest: &Self, age_s: u32) -> Self {
         self.is_authentic = rest.is_authentic && self.records.is_empty();
@@ -289,6 +286,7 @@ impl Answer {
         self
     }
 
+    /// Computes how long the response may be cached, in seconds.
     fn lifetime(&self) -> u32 {
         if self.is_failure() {
             return FAILURE_S;
@@ -297,7 +295,8 @@ impl Answer {
         let least = of(Section::Answer).map(|(_, rr)| rr.ttl_s).min();
         let is_whole = self.rcode == rcode::NOERROR && least.is_some();
         let mut soas = of(Section::Authority).filter(|(_, rr)| rr.rtype == Rtype::SOA);
-        // RFC 2308, 5: without an SOA nobody says how long there is nothing. An alias may lead there too.
+        // RFC 2308, 5: a negative response without an SOA is not cached. A CNAME chain can also end in a
+        // negative response.
         let nothing = soas
             .next()
             .map(|(_, soa)| negative_ttl(soa.ttl_s, &soa.rdata).min(MAX_KEPT_NEGATIVE_S));
@@ -315,7 +314,7 @@ impl Answer {
         size_of::<Self>() + records.sum::<usize>()
     }
 
-    /// Writes the reply to a query that asks for this, `age_s` seconds after it was read.
+    /// Writes the response to a client's `query`, with the TTLs reduced by `age_s`.
     pub fn write(
         &self,
         query: &[u8],
@@ -332,7 +331,7 @@ impl Answer {
         let mut writer = Writer::new(out, limit(transport, edns), id, flags, Some(question), edns)
             .with_cookie(cookie.map(|(sent, cookies)| cookies.make(sent)));
         writer.set(RECURSION_AVAILABLE);
-        // RFC 6840, 5.8: only who asks for it is told.
+        // RFC 6840, 5.8: set AD only if the query had the AD or DO bit.
         if self.is_authentic && (flags.has(AUTHENTIC_DATA) || edns.is_some_and(|edns| edns.dnssec_ok)) {
             writer.set(AUTHENTIC_DATA);
         }
@@ -354,21 +353,24 @@ impl Answer {
     }
 }
 
-/// Answers that are kept, and since when.
+/// Cached responses with the Unix time at which each was stored.
 type Generation = HashMap<Asked, (Arc<Answer>, u64)>;
 
-/// Answers for as long as they may be kept, within a size: what was not asked for lately goes first.
+/// A size-limited cache of upstream responses.
+///
+/// It approximates LRU with two generations. When the newer one reaches half of the limit, it replaces the
+/// older one. A hit in the older generation moves the entry to the newer one.
 #[derive(Debug)]
 pub struct Cache {
     newer: Generation,
     older: Generation,
-    /// Bytes of the newer ones, roughly.
+    /// Estimated size of the newer generation.
     bytes: usize,
     limit: usize,
 }
 
 impl Cache {
-    /// A cache of at most `limit` bytes, roughly.
+    /// Creates a cache of about `limit` bytes at most.
     #[must_use]
     pub fn new(limit: usize) -> Self {
         Self {
@@ -379,7 +381,7 @@ impl Cache {
         }
     }
 
-    /// An answer that is still good, and its age in seconds.
+    /// Returns an unexpired response and its age in seconds.
     pub fn find(&mut self, asked: &Asked, now_s: u64) -> Option<(Arc<Answer>, u32)> {
         let is_new = self.newer.contains_key(asked);
         let (answer, since_s) = if is_new {
@@ -387,7 +389,7 @@ impl Cache {
         } else {
             self.older.remove(asked)?
         };
-        // A clock that was set back makes nothing younger than new.
+        // If the clock was set back, the age is 0.
         let age_s = u32::try_from(now_s.saturating_sub(since_s)).unwrap_or(u32::MAX);
         if age_s >= answer.lifetime_s {
             return None;
@@ -398,7 +400,7 @@ impl Cache {
         Some((answer, age_s))
     }
 
-    /// Keeps an answer, if it may be kept.
+    /// Stores a response, unless its lifetime is 0.
     pub fn keep(&mut self, asked: Asked, answer: Arc<Answer>, now_s: u64) {
         if answer.lifetime_s > 0 {
             self.insert(asked, answer, now_s);
@@ -411,7 +413,8 @@ impl Cache {
             self.older = std::mem::take(&mut self.newer);
             self.bytes = 0;
         }
-        // One that takes the place of another counts twice until the next turn: less is kept, never more.
+        // A replaced entry is counted twice until the next rotation. That can only make the cache smaller
+        // than its limit.
         self.bytes += weight;
         self.newer.insert(asked, (answer, since_s));
     }

@@ -1,12 +1,15 @@
-//! What guests see: the names of their own tenant, names that are nobody's, and what stands in their network.
+//! Tenant isolation: which names a guest VM can see.
+//!
+//! A guest sees its own tenant's names, the names that belong to no tenant, and the names in its private
+//! network.
 //!
 //! ```text
-//!   hearth.internal.  www.hearth.internal.     everybody
-//!   web.a.hearth.internal.                     guests of a, and who is no guest
+//!   hearth.internal.  www.hearth.internal.     all clients
+//!   web.a.hearth.internal.                     guests of tenant a, and clients that are not guests
 //!   db.a.hearth.internal. in network 7         guests in network 7
 //! ```
-//! Of anything else a guest learns nothing: it is answered as if that were not there. Other tenants' zones are those
-//! beside the guest's own.
+//! Any other name is answered as if it did not exist. Other tenants' zones are recognized as the siblings of
+//! the guest's own zone.
 
 use crate::{
     name::{DnsName, parent},
@@ -14,26 +17,26 @@ use crate::{
     rr::Rtype,
 };
 
-/// A guest that asks.
+/// A guest VM that sends a query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Guest {
-    /// The zone of its tenant; a name below the one that all tenants' zones have in common.
+    /// The zone of the guest's tenant. Its parent is the domain that all tenants share.
     pub zone: DnsName,
-    /// Number of its network; 0: the one that all tenants share.
+    /// ID of the guest's private network, or 0 for the network that all tenants share.
     pub network: u16,
 }
 
-/// What a name in the tree is to a guest.
+/// The visibility of a name in the tree to a guest.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Sight {
     Shown,
-    /// It has no records, and what lies below may be somebody else's.
+    /// An empty non-terminal in a reverse zone. The names below it may belong to other tenants.
     Vacant,
-    /// As good as not there, with all below.
+    /// The name and its subtree are treated as nonexistent.
     Hidden,
 }
 
-/// Whether a name's first label can be a tenant's: letters, digits and `-`, as in host names.
+/// Whether the first label of `name` is a valid tenant name: letters, digits and `-`, as in host names.
 fn is_tenants(name: &[u8]) -> bool {
     let label = name
         .split_first()
@@ -49,7 +52,8 @@ fn is_tenants(name: &[u8]) -> bool {
 }
 
 impl Guest {
-    /// The name directly below the common one at which `name` stands or below which it lies.
+    /// Returns the suffix of `name` that is a direct child of the shared domain, or `None` if `name` is not
+    /// below that domain.
     fn top<'n>(&self, name: &'n [u8]) -> Option<&'n [u8]> {
         let common = parent(self.zone.wire())?;
         let mut at = name;
@@ -66,22 +70,22 @@ impl Guest {
         is_tenants(top) && !top.eq_ignore_ascii_case(self.zone.wire())
     }
 
-    /// Whether a name lies in another tenant's zone.
+    /// Whether a name is below the apex of another tenant's zone.
     pub(crate) fn is_foreign(&self, name: &[u8]) -> bool {
         let top = self.top(name).filter(|top| top.len() < name.len());
         top.is_some_and(|top| self.is_other(top))
     }
 
-    /// Whether a name stands among those that tenants have in common.
+    /// Whether a name is the shared domain or one of its direct children.
     pub(crate) fn is_common(&self, name: &[u8]) -> bool {
         self.top(name).is_some_and(|top| top.len() == name.len()) || Some(name) == parent(self.zone.wire())
     }
 
-    /// What a name of the tree is to this guest; `name` is in lower case.
+    /// Returns the visibility of a name to this guest. `name` must be lower case.
     pub(crate) fn sight(&self, name: &[u8], node: Node<'_>) -> Sight {
         let has_records = node.sets().next().is_some();
         if let Some(top) = self.top(name) {
-            // The top of a zone is nobody's as far as it has records of its own.
+            // A direct child of the shared domain belongs to no tenant if it has records of its own.
             let is_below = top.len() < name.len();
             return if self.is_other(top) && (is_below || !has_records) {
                 Sight::Hidden
@@ -92,6 +96,7 @@ impl Guest {
         if !name.ends_with(b"\x04arpa\0") {
             return Sight::Shown;
         }
+        // A reverse name is hidden if one of its PTR records points into another tenant's zone.
         let mut targets = node.set(Rtype::PTR).into_iter().flat_map(|set| set.rdatas());
         match has_records {
             false => Sight::Vacant,

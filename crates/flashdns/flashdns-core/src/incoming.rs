@@ -1,9 +1,10 @@
-//! Zones on their way in: what another server sends, read into what changes in the copy here (RFC 5936, RFC 1995).
+//! Inbound zone transfers (AXFR, RFC 5936; IXFR, RFC 1995): parses a primary's messages and computes the
+//! changes to the local secondary zone.
 //!
 //! ```text
-//!   query ──> primary ── messages ── take, take, ... ── changes(snapshot) ──> ZoneCopy ──> SecondaryTree::apply
+//!   query ──> primary ── messages ──> InboundTransfer ── compared with snapshot ──> ZoneDelta ──> SecondaryTree::apply
 //! ```
-//! Signatures are checked before ([`crate::tsig::Replies`]). Nothing here decides when to ask.
+//! The caller verifies TSIG signatures first ([`crate::tsig::Replies`]) and decides when to refresh a zone.
 
 use std::{cmp::Ordering, collections::BTreeMap};
 
@@ -21,18 +22,19 @@ use crate::{
 
 const CLASS_IN: u16 = 1;
 
-/// What to ask a primary for.
+/// The kind of query to send to a primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Query {
-    /// The zone's SOA, whose serial tells whether there is anything new.
+    /// The zone's SOA, to check whether its serial has changed.
     Soa,
-    /// The whole zone.
+    /// A full transfer.
     Whole,
-    /// What changed since this serial; a primary that does not know answers with the whole zone.
+    /// An incremental transfer from this serial. A primary that lacks the history responds with the whole
+    /// zone.
     Changes(u32),
 }
 
-/// A query for a zone.
+/// Encodes a query for a zone.
 #[must_use]
 pub fn query(zone: &DnsName, id: [u8; 2], asked: Query) -> Vec<u8> {
     let (rtype, serial) = match asked {
@@ -46,7 +48,8 @@ pub fn query(zone: &DnsName, id: [u8; 2], asked: Query) -> Vec<u8> {
     message.extend(rtype.0.to_be_bytes());
     message.extend(CLASS_IN.to_be_bytes());
     if let Some(serial) = serial {
-        // An SOA of which only the serial counts (RFC 1995, 3): 22 bytes, both names the root.
+        // The authority section has an SOA of which only the serial matters (RFC 1995, 3). Its RDATA is 22
+        // bytes, with the root for both names.
         message.extend([0xc0, 12]);
         message.extend(Rtype::SOA.0.to_be_bytes());
         message.extend(CLASS_IN.to_be_bytes());
@@ -57,43 +60,39 @@ pub fn query(zone: &DnsName, id: [u8; 2], asked: Query) -> Vec<u8> {
     message
 }
 
-/// Why what a primary sends cannot be used.
+/// The reason why a primary's response cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum IncomingError {
-    /// It cannot be read.
     #[error("the reply is malformed")]
     Malformed,
-    /// It answers something else.
+    /// The message has the wrong ID or question, or is not a response.
     #[error("the reply does not match the query")]
     Foreign,
     /// The response code is an error.
     #[error("the answer is {}", message::rcode::name(*.0))]
     Refused(u16),
-    /// It knows the name from somewhere, or not at all.
+    /// The response has no authoritative SOA for the zone.
     #[error("it does not serve this zone")]
     NoZone,
-    /// The records are not those of a transfer.
+    /// The sequence of SOA and other records is not a valid transfer.
     #[error("the records are not in transfer order")]
     Order,
-    /// The changes are to another zone than the copy here.
+    /// An incremental transfer removes a record that the local zone does not have.
     #[error("the incremental transfer does not apply to the current data")]
     Diverged,
-    /// More than is taken.
+    /// The transfer exceeds the record or size limit.
     #[error("the zone has more than {MAX_COPY_RECORDS} records or {MAX_COPY_BYTES} bytes")]
     Large,
-    /// Records that do not go together.
+    /// The records of one name and type do not form a valid record set.
     #[error("cannot store the records of type {} at `{name}`", .rtype.0)]
     Records {
-        /// Where.
         name: DnsName,
-        /// Their type.
         rtype: Rtype,
-        /// Why.
         source: RrSetError,
     },
 }
 
-/// Reads a reply's header and question.
+/// Checks a reply's header and question, and returns a reader positioned at the answer section.
 fn open<'m>(message: &'m [u8], id: [u8; 2], zone: &DnsName) -> Result<(Reader<'m>, Flags), IncomingError> {
     let (given, flags) = message::header(message).ok_or(IncomingError::Malformed)?;
     if given != id || !flags.is_response() {
@@ -104,7 +103,7 @@ fn open<'m>(message: &'m [u8], id: [u8; 2], zone: &DnsName) -> Result<(Reader<'m
     }
     let mut reader = Reader::new(message);
     // Only the first message of a transfer has to repeat the question.
-    for _ in 0..reader.count(0) {
+    for _ in 0..reader.question_count() {
         let (name, ..) = reader.question().ok_or(IncomingError::Malformed)?;
         if name != *zone {
             return Err(IncomingError::Foreign);
@@ -122,24 +121,22 @@ fn next(message: &[u8], reader: &mut Reader<'_>) -> Result<Rr, IncomingError> {
     Ok(Rr {
         owner: record.owner,
         rtype: record.rtype,
-        // RFC 2181, 8: what has the highest bit counts as nothing.
+        // RFC 2181, 8: a TTL with the highest bit set is treated as 0.
         ttl_s: i32::try_from(record.ttl_s).map_or(0, |_| record.ttl_s),
         rdata: rdata.into(),
     })
 }
 
-/// A number in the data of an SOA, whose data ends in five: serial, refresh, retry, expire, minimum.
+/// Returns one of the five numbers at the end of SOA RDATA: 0 serial, 1 refresh, 2 retry, 3 expire, 4
+/// minimum.
 fn number(rdata: &[u8], place: usize) -> Option<u32> {
     u32_at(rdata, rdata.len().checked_sub(20)? + 4 * place)
 }
 
-/// The serial in the reply to [`Query::Soa`].
-///
-/// # Errors
-/// [`IncomingError`].
+/// Returns the serial in the reply to [`Query::Soa`].
 pub fn serial_of(zone: &DnsName, id: [u8; 2], message: &[u8]) -> Result<u32, IncomingError> {
     let (mut reader, flags) = open(message, id, zone)?;
-    for _ in 0..reader.count(1) {
+    for _ in 0..reader.answer_count() {
         let rr = next(message, &mut reader)?;
         if rr.rtype == Rtype::SOA && rr.owner == *zone && flags.has(Flags::AA) {
             return number(&rr.rdata, 0).ok_or(IncomingError::Malformed);
@@ -148,14 +145,14 @@ pub fn serial_of(zone: &DnsName, id: [u8; 2], message: &[u8]) -> Result<u32, Inc
     Err(IncomingError::NoZone)
 }
 
-/// When a copy is to be looked after, by its SOA (RFC 1035, 3.3.13), within bounds.
+/// The refresh timers of a secondary zone, taken from its SOA (RFC 1035, 3.3.13) and clamped to sane bounds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timers {
-    /// Seconds between looks at the primary.
+    /// Seconds between checks of the primary's serial.
     pub refresh_s: u32,
-    /// Seconds until the next look when it did not answer.
+    /// Seconds until the next check after a failed one.
     pub retry_s: u32,
-    /// Seconds without an answer after which the copy is of no use.
+    /// Seconds without a successful check after which the zone expires.
     pub expire_s: u32,
 }
 
@@ -163,44 +160,46 @@ impl Timers {
     const LEAST_S: u32 = 2;
     const MOST_S: u32 = 28 * 86_400;
 
-    /// Those of an SOA.
     #[must_use]
     pub fn of(soa: &RrSet) -> Self {
         let rdata = soa.rdatas().first();
         let at = |place| {
-            let number = rdata.and_then(|rdata| number(rdata, place)).unwrap_or(0);
-            number.clamp(Self::LEAST_S, Self::MOST_S)
+            let seconds = rdata.and_then(|rdata| number(rdata, place)).unwrap_or(0);
+            seconds.clamp(Self::LEAST_S, Self::MOST_S)
         };
         let refresh_s = at(1);
         let retry_s = at(2);
         Self {
             refresh_s,
             retry_s,
-            // One that ends before the second look would come and go.
+            // Allow for one refresh and one retry, or the zone would expire and return over and over.
             expire_s: at(3).max(refresh_s.saturating_add(retry_s)),
         }
     }
 }
 
-/// A zone that is kept elsewhere: its SOA, and what names hold of which this is to be changed.
+/// The result of a transfer: the zone's new SOA and the names whose records changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ZoneCopy {
-    /// Its SOA.
     pub soa: RrSet,
-    /// Names with all their records but the SOA; none: the name goes.
+    /// Each changed name with all of its records except the SOA. A name without records is deleted.
     pub names: NameRows,
-    /// It came whole.
+    /// Whether the primary sent the whole zone.
     pub is_whole: bool,
 }
 
+/// The parser's position in a transfer.
+///
+/// A full transfer is: new SOA, records, new SOA. An incremental transfer is: new SOA, then for each version
+/// (old SOA, removed records, next SOA, added records), then the new SOA again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     Start,
-    /// After the first SOA.
+    /// The opening SOA has been read. The next record shows whether the transfer is full or incremental.
     Opened,
     Whole,
     Removing,
-    /// Adding what leads to a serial.
+    /// Reading the added records of the version with this serial.
     Adding(u32),
     Done,
 }
@@ -211,7 +210,8 @@ enum Edit {
     Remove,
 }
 
-/// A record that is added or removed. Its owner and its data stand one behind the other in [`Incoming::bytes`].
+/// A record to add or remove. Its owner and RDATA are stored consecutively in [`Incoming::bytes`], from
+/// offset `start`.
 #[derive(Clone, Copy, Debug)]
 struct Edited {
     edit: Edit,
@@ -232,23 +232,23 @@ impl Edited {
     }
 }
 
-/// A transfer that comes in, message by message.
+/// An inbound transfer in progress, which is fed one message at a time.
 #[derive(Debug)]
 pub struct Incoming {
     zone: DnsName,
     id: [u8; 2],
-    /// The serial that is here, when changes were asked for.
+    /// The local serial, if an incremental transfer was requested.
     have: Option<u32>,
     soa: Option<Rr>,
     stage: Stage,
     is_whole: bool,
     edits: Vec<Edited>,
-    /// Their owners and their data.
+    /// The owners and RDATA of `edits`.
     bytes: Vec<u8>,
 }
 
 impl Incoming {
-    /// The transfer that a query of this id asks for.
+    /// Starts reading the response to the query with this `id`.
     #[must_use]
     pub fn new(zone: DnsName, id: [u8; 2], asked: Query) -> Self {
         Self {
@@ -266,17 +266,15 @@ impl Incoming {
         }
     }
 
-    /// Reads the next message; whether it was the last.
-    ///
-    /// # Errors
-    /// [`IncomingError`]; nothing of the transfer can be used then.
+    /// Parses the next message and returns whether it completed the transfer. After an error, the whole
+    /// transfer must be discarded.
     pub fn take(&mut self, message: &[u8]) -> Result<bool, IncomingError> {
         let (mut reader, _) = open(message, self.id, &self.zone)?;
-        for _ in 0..reader.count(1) {
+        for _ in 0..reader.answer_count() {
             let rr = next(message, &mut reader)?;
             self.record(rr)?;
         }
-        // RFC 1995, 4: who has everything gets the SOA alone.
+        // RFC 1995, 4: a client that is up to date receives only the SOA.
         if self.stage == Stage::Opened && self.is_current() {
             self.stage = Stage::Done;
         }
@@ -331,7 +329,7 @@ impl Incoming {
         if self.edits.len() >= MAX_COPY_RECORDS || self.bytes.len() >= MAX_COPY_BYTES {
             return Err(IncomingError::Large);
         }
-        // What does not belong to the zone is nobody's to say here.
+        // Ignore out-of-zone records: the primary has no authority over them.
         if rr.owner.is_within(&self.zone) {
             let large = |_| IncomingError::Large;
             self.edits.push(Edited {
@@ -348,10 +346,10 @@ impl Incoming {
         Ok(())
     }
 
-    /// What changes in a snapshot with the copy that was asked for. `None`: nothing does.
+    /// Compares the completed transfer with the zone in `snapshot`. Returns `None` if the zone is up to date.
     ///
     /// # Errors
-    /// [`IncomingError`]; with [`IncomingError::Diverged`] the whole zone may still be of use.
+    /// After [`IncomingError::Diverged`], a full transfer may still succeed.
     pub fn changes(self, snapshot: &Snapshot) -> Result<Option<ZoneCopy>, IncomingError> {
         if self.stage != Stage::Done {
             return Err(IncomingError::Order);
@@ -362,8 +360,8 @@ impl Incoming {
         let soa = self.soa.ok_or(IncomingError::Order)?;
         let mut edits = self.edits;
         let bytes = self.bytes;
-        // Stable: the edits of one name stay in their order.
-        edits.sort_by_key(|edited| edited.owner(&bytes));
+        // The sort is stable, so the edits of each name stay in order.
+        edits.sort_by_key(|edit| edit.owner(&bytes));
         let mut changed = NameRows::default();
         for of_name in edits.chunk_by(|a, b| a.owner(&bytes) == b.owner(&bytes)) {
             let name = DnsName::from_wire(of_name[0].owner(&bytes)).map_err(|_| IncomingError::Malformed)?;
@@ -374,10 +372,11 @@ impl Incoming {
                 changed.push(&name, &sets);
             }
         }
+        // A full transfer deletes the names that it does not contain.
         if self.is_whole {
             for name in snapshot.names_within(&self.zone) {
-                let sent = edits.binary_search_by_key(&name.wire(), |edited| edited.owner(&bytes));
-                if sent.is_err() && !held(snapshot, &name).is_empty() {
+                let position = edits.binary_search_by_key(&name.wire(), |edit| edit.owner(&bytes));
+                if position.is_err() && !held(snapshot, &name).is_empty() {
                     changed.push(&name, &[]);
                 }
             }
@@ -391,10 +390,10 @@ impl Incoming {
     }
 }
 
-/// Time to live and data by type; each record under its [`comparison_key`].
+/// The TTL and RDATA of each type. Records are keyed by their [`comparison_key`].
 type Sets = BTreeMap<Rtype, (u32, BTreeMap<Vec<u8>, Box<[u8]>>)>;
 
-/// A name's records but the SOA, by type.
+/// Returns a name's current record sets without the SOA, sorted by type.
 fn held(snapshot: &Snapshot, name: &DnsName) -> Vec<RrSet> {
     let mut sets = snapshot.sets(name);
     sets.retain(|set| set.rtype() != Rtype::SOA);
@@ -402,7 +401,7 @@ fn held(snapshot: &Snapshot, name: &DnsName) -> Vec<RrSet> {
     sets
 }
 
-/// A name's records after edits, by type.
+/// Applies `edits` to a name's record sets and returns the result, sorted by type.
 fn edited(
     name: &DnsName,
     before: &[RrSet],
@@ -436,38 +435,38 @@ fn edited(
     .collect()
 }
 
-/// The zone that a NOTIFY is about (RFC 1996); `None`: the message is none.
+/// Returns the zone that a NOTIFY message is for (RFC 1996), or `None` if the message is not a NOTIFY.
 #[must_use]
 pub fn notified(message: &[u8]) -> Option<DnsName> {
     const NOTIFY: u16 = 4;
     let (_, flags) = message::header(message)?;
     let mut reader = Reader::new(message);
-    if flags.is_response() || flags.opcode() != NOTIFY || reader.count(0) != 1 {
+    if flags.is_response() || flags.opcode() != NOTIFY || reader.question_count() != 1 {
         return None;
     }
     let (zone, rtype, class) = reader.question()?;
     (rtype == Rtype::SOA && class == CLASS_IN).then_some(zone)
 }
 
-/// Why the zones that a catalog lists cannot be told.
+/// The reason why a catalog zone's members cannot be determined.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CatalogError {
-    /// It has another version than 2, or none.
+    /// The version is missing or is not 2.
     #[error("not a version 2 catalog zone (RFC 9432, 4.2.1)")]
     Version,
-    /// A node that does not stand for one zone.
+    /// A member node does not have exactly one valid PTR record.
     #[error("`{0}` does not name one zone")]
     Node(DnsName),
-    /// A zone with two nodes.
+    /// Two member nodes name the same zone.
     #[error("it lists `{0}` twice")]
     Twice(DnsName),
 }
 
-/// The zones that a catalog lists (RFC 9432, 4.1), each with the node that stands for it. A zone that comes to have another node is
-/// another zone of the same name.
+/// Returns the member zones of a catalog zone (RFC 9432, 4.1), each with its member node. If a zone's member
+/// node changes, it counts as a new zone of the same name.
 ///
 /// # Errors
-/// [`CatalogError`]: the whole catalog is of no use.
+/// Any [`CatalogError`] makes the whole catalog unusable.
 pub fn members(apex: &DnsName, catalog: &Snapshot) -> Result<BTreeMap<DnsName, DnsName>, CatalogError> {
     const VERSION: &[u8] = b"\x012";
     let below = |label| apex.child(label).map_err(|_| CatalogError::Version);
@@ -505,7 +504,8 @@ mod guard_tests;
 mod tests {
     use super::*;
 
-    /// A primary that compresses names may spell a record's name otherwise when it removes the record.
+    /// A primary that compresses names may use a different case in a record's RDATA when it removes the
+    /// record.
     #[test]
     fn a_removal_matches_names_in_any_case_and_numbers_exactly() {
         let name: DnsName = "example.".parse().unwrap();

@@ -1,7 +1,7 @@
-//! What changed, revision by revision: the material of incremental transfers (RFC 1995).
+//! A bounded log of record changes by revision, used for incremental transfers (RFC 1995).
 //!
-//! A journal answers "what came after this serial?" only for serials since which it has seen every change in its
-//! order; for all others it has nothing, and the zone is sent whole.
+//! The journal returns the changes since a serial only if it has recorded every one of them in order.
+//! Otherwise the caller sends the whole zone.
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -16,31 +16,27 @@ use crate::{
 /// One record with its owner.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rr {
-    /// Whose it is.
     pub owner: DnsName,
-    /// Its type.
     pub rtype: Rtype,
     /// Time to live in seconds.
     pub ttl_s: u32,
-    /// Its data in wire form.
+    /// The RDATA in wire form.
     pub rdata: Box<[u8]>,
 }
 
-/// What changed at one revision, in all zones.
+/// The changes of one revision, across all zones.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Step {
-    /// The revision that it made.
+    /// The revision that these changes produced.
     pub revision: i64,
-    /// Records that are no more.
     pub removed: Vec<Rr>,
-    /// Records that are new.
     pub added: Vec<Rr>,
-    /// The inputs that it replaced, if it changed them.
+    /// The previous inputs, if this step replaced them.
     pub inputs: Option<Arc<Inputs>>,
 }
 
 impl Step {
-    /// Adds what changed at one name.
+    /// Adds the difference between a name's old and new record sets.
     pub fn change(&mut self, name: &DnsName, before: &[RrSet], after: &[RrSet]) {
         self.removed.extend(without(name, before, after));
         self.added.extend(without(name, after, before));
@@ -56,7 +52,7 @@ impl Step {
         self.removed.len() + self.added.len()
     }
 
-    /// Bytes that it takes, roughly.
+    /// Returns the estimated memory use in bytes.
     fn bytes(&self) -> usize {
         let records = self.removed.iter().chain(&self.added);
         let bytes = records.map(|rr| size_of::<Rr>() + rr.owner.wire().len() + rr.rdata.len());
@@ -68,7 +64,7 @@ impl Step {
     }
 }
 
-/// Records of `sets` that are not in `others` with the same time to live.
+/// Returns the records of `sets` that are not in `others` with the same TTL.
 fn without<'a>(name: &'a DnsName, sets: &'a [RrSet], others: &'a [RrSet]) -> impl Iterator<Item = Rr> + 'a {
     sets.iter().flat_map(move |set| {
         let same = |other: &&RrSet| other.rtype() == set.rtype() && other.ttl_s() == set.ttl_s();
@@ -93,12 +89,12 @@ fn without<'a>(name: &'a DnsName, sets: &'a [RrSet], others: &'a [RrSet]) -> imp
     })
 }
 
-/// The last changes, bounded.
+/// The most recent changes, limited by records, bytes and steps.
 #[derive(Clone, Debug, Default)]
 pub struct Journal {
-    /// Every change behind this revision is here; `None`: nothing is known.
+    /// The journal has every change after this revision. `None` while it is not recording.
     start: Option<i64>,
-    /// Revision that the journal has reached.
+    /// The latest revision that was pushed.
     reached: i64,
     steps: VecDeque<Arc<Step>>,
     records: usize,
@@ -106,13 +102,14 @@ pub struct Journal {
 }
 
 impl Journal {
-    /// Whether it follows the changes now.
+    /// Whether the journal is recording changes.
     #[must_use]
     pub fn is_running(&self) -> bool {
         self.start.is_some()
     }
 
-    /// Forgets everything; from `revision` on every change will be told. `None`: not yet.
+    /// Clears the journal. The caller must then push every change after `revision`. With `None`, recording
+    /// stops.
     pub fn restart(&mut self, revision: Option<i64>) {
         *self = Self {
             start: revision,
@@ -121,7 +118,8 @@ impl Journal {
         };
     }
 
-    /// The next change, or that nothing changed up to its revision.
+    /// Appends a step and evicts the oldest ones if a limit is exceeded. An empty step only advances the
+    /// revision.
     pub fn push(&mut self, step: Step) {
         if self.start.is_none() {
             return;
@@ -147,12 +145,13 @@ impl Journal {
         }
     }
 
-    /// The steps that lead from serial `from` to serial `to`; `None`: they are not all known.
+    /// Returns the steps from serial `from` to serial `to`, or `None` if the journal does not have all of
+    /// them.
     #[must_use]
     pub fn between(&self, from: u32, to: u32) -> Option<Vec<Arc<Step>>> {
         let start = self.start?;
         let reached = serial::from_revision(u64::try_from(self.reached).ok()?);
-        // Another snapshot's serial lies at most as far back as the journal does.
+        // Convert the 32-bit serials back to revisions by counting backwards from the latest revision.
         let to = self.reached - i64::from(reached.wrapping_sub(to));
         let from = to - i64::from(serial::from_revision(u64::try_from(to).ok()?).wrapping_sub(from));
         if from < start {

@@ -1,20 +1,22 @@
-//! Words of a zone file, entry by entry: quotes, escapes, comments, brackets over several lines.
+//! Splits a zone file into entries and tokens. Handles quotes, escapes, comments, and parentheses that span
+//! several lines.
 
 use crate::{form::Token, text::escape, zonefile::Fault};
 
-/// More words than any record's data can have.
+/// Maximum number of tokens in one entry. No valid record has this many.
 const MAX_WORDS: usize = 1 << 17;
 
-/// What stands on one line, or on several between brackets.
+/// One record or directive: a line, or several lines joined by parentheses.
 pub(crate) struct Entry<'t> {
-    /// At least one.
+    /// Never empty.
     pub(crate) tokens: Vec<Token<'t>>,
-    /// It starts with space: it continues the owner before.
+    /// Whether the entry starts with whitespace, which means that it has the previous entry's owner.
     pub(crate) is_indented: bool,
+    /// Byte offset at which the entry starts.
     pub(crate) at: usize,
-    /// Where it ends.
+    /// Byte offset at which the entry ends.
     pub(crate) end: usize,
-    /// Its first line, from 1.
+    /// The 1-based number of the entry's first line.
     pub(crate) line: usize,
 }
 
@@ -24,11 +26,11 @@ pub(crate) struct Lexer<'t> {
     line: usize,
 }
 
-/// Separates words in text that was copied from a web page.
+/// Accepted as whitespace, because text copied from a web page contains it.
 const NO_BREAK_SPACE: &[u8] = "\u{a0}".as_bytes();
-/// Appears inside files that were concatenated.
+/// Skipped at the start of any entry, because it can appear in the middle of concatenated files.
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
-/// The only word of an entry for a line that starts with `#` or `//`.
+/// The single token of an entry for a line that starts with `#` or `//`, which are not zone file comments.
 pub(crate) const FOREIGN_COMMENT: &str = "#";
 
 impl<'t> Lexer<'t> {
@@ -44,7 +46,7 @@ impl<'t> Lexer<'t> {
         self.text.as_bytes().get(self.at..).unwrap_or(&[])
     }
 
-    /// The next entry that is not empty.
+    /// Returns the next non-empty entry, or `None` at the end of the input.
     pub(crate) fn entry(&mut self) -> Result<Option<Entry<'t>>, Fault> {
         let mut start = self.at;
         let mut line = self.line;
@@ -180,7 +182,7 @@ impl<'t> Lexer<'t> {
         })
     }
 
-    /// Takes one byte, or what a backslash and more stand for.
+    /// Consumes one byte or escape sequence and appends its value to `bytes`.
     fn take(&mut self, byte: u8, bytes: &mut Vec<u8>) -> Result<(), Fault> {
         match byte {
             b'\\' => {

@@ -1,24 +1,34 @@
-//! What FlashDNS answers, as a pure function.
+//! The DNS protocol logic of FlashDNS, without I/O.
 //!
-//! [`answer()`] takes an immutable [`Snapshot`] and the bytes of one query and writes the bytes of one
-//! reply. [`Catalog`] is the other half: it turns records and the names of running VMs into the tree a
-//! snapshot is taken from, touching only the names that changed.
+//! [`answer()`] takes an immutable [`Snapshot`] and the bytes of one query, and writes the bytes of one
+//! response. [`Catalog`] builds the tree that snapshots are taken from, out of stored records and the names
+//! of running VMs. It updates only the names that changed.
 //!
-//! It does not know sockets, Chainfire, projects or permissions, clocks, private keys, or who asks, but for what a [`Guest`]
-//! sees. It resolves nothing outside its own zones. It does not decide who may transfer or change a zone.
+//! The crate knows nothing about sockets, Chainfire, projects, permissions, clocks or private keys. It knows
+//! the client only as far as that decides which names are visible (see [`Guest`]). It does not resolve names
+//! outside its own zones, and it does not decide who may transfer or update a zone.
 //!
-//! Entry points: [`answer()`], [`Catalog`], [`Snapshot`]; [`text`] for the presentation format, [`zonefile`] for zone files, [`reverse`]
-//! for reverse zones, [`tsig`] for signed messages, [`transfer`] and [`journal`] for zones on their way to secondaries, [`incoming`] for those on their way from primaries, [`update`] for changes by message, [`forward`] for questions that others answer, [`dnssec`] for signed zones, [`serial`] for RFC 1982.
+//! The entry points are [`answer()`], [`Catalog`] and [`Snapshot`], and these modules:
+//! - [`text`], [`zonefile`]: the presentation format and zone files
+//! - [`reverse`]: reverse zones
+//! - [`tsig`]: signed messages
+//! - [`transfer`], [`journal`]: outbound zone transfers to secondaries
+//! - [`incoming`]: inbound zone transfers from primaries
+//! - [`update`]: dynamic updates
+//! - [`forward`]: queries that are forwarded to upstream resolvers
+//! - [`dnssec`]: signed zones
+//! - [`serial`]: serial number arithmetic (RFC 1982)
 //!
 //! Invariants:
-//! - No input makes [`answer()`] panic, and the work one packet can cause is bounded by the constants in
-//!   [`limits`], never by the size of a zone.
-//! - A snapshot's records never change; cloning one is cheap and an edit copies a small part of the tree. Its signatures are
-//!   filled in later ([`render`]).
+//! - No input makes [`answer()`] panic. The work that one packet can cause is bounded by the constants in
+//!   [`limits`] and does not depend on the size of a zone.
+//! - A snapshot's records never change. Cloning a snapshot is cheap, and an edit copies a small part of the
+//!   tree. Only its signatures are filled in later ([`render`]).
 //! - Every ancestor of a stored name is in the tree (RFC 4592's empty non-terminals), so one walk from the
-//!   root finds zone, zone cut and closest encloser, and stops at the first missing label.
-//! - Each [`primary`] and [`secondary`] zone has a tree of its own, chosen by the query name and the client.
-//! - Names in the tree are lower case; the names of a reply keep the case of the question.
+//!   root finds the zone, the zone cut and the closest encloser, and stops at the first missing label.
+//! - Each [`primary`] and [`secondary`] zone has its own tree, which is selected by the query name and the
+//!   client.
+//! - Names in the tree are lower case. Names in a response keep the case of the question.
 
 pub mod alias;
 pub mod answer;

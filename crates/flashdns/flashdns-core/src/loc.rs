@@ -1,21 +1,21 @@
-//! The data of LOC records (RFC 1876): degrees and metres as people write them.
+//! Parses and formats the RDATA of LOC records (RFC 1876), which is written in degrees and metres.
 
 use crate::form::Token;
 
-/// Latitude and longitude 0, in thousandths of a second of arc (RFC 1876, 2).
+/// The wire value of latitude or longitude 0. Angles are in thousandths of an arc second (RFC 1876, 2).
 const ZERO: u32 = 1 << 31;
-/// The altitude that is written as 0, in centimetres above the lowest one.
+/// The wire value of altitude 0, in centimetres above the lowest representable altitude.
 const SEA_LEVEL_CM: i64 = 10_000_000;
 const SECOND: u32 = 1000;
 const MINUTE: u32 = 60 * SECOND;
 const DEGREE: u32 = 60 * MINUTE;
-/// Size, horizontal and vertical precision when they are left out: 1 m, 10 km, 10 m.
+/// Default size, horizontal precision and vertical precision: 1 m, 10 km and 10 m.
 const DEFAULTS: [u8; 3] = [0x12, 0x16, 0x13];
 
 pub(crate) const HINT: &str = "write degrees, minutes, seconds and N or S, the same and E or W, and an altitude, \
     such as `52 22 23.000 N 4 53 32.000 E -2.00m`; size and precisions in metres may follow";
 
-/// Reads the words of a LOC record. The error is the place of the word that does not fit.
+/// Parses the tokens of a LOC record. The error is the index of the offending token.
 pub(crate) fn parse(tokens: &[Token<'_>]) -> Result<Vec<u8>, usize> {
     let mut at = 0;
     let latitude = angle(tokens, &mut at, 90, ["N", "S"])?;
@@ -43,7 +43,7 @@ pub(crate) fn parse(tokens: &[Token<'_>]) -> Result<Vec<u8>, usize> {
     Ok(wire)
 }
 
-/// `d [m [s]] {N|S}`.
+/// Parses `degrees [minutes [seconds]] {N|S}` (or `{E|W}`) and advances the token index past it.
 fn angle(tokens: &[Token<'_>], at: &mut usize, most: u32, signs: [&str; 2]) -> Result<u32, usize> {
     let mut total = 0;
     for (place, unit) in [DEGREE, MINUTE, SECOND].into_iter().enumerate() {
@@ -78,7 +78,7 @@ fn angle(tokens: &[Token<'_>], at: &mut usize, most: u32, signs: [&str; 2]) -> R
     Ok(angle)
 }
 
-/// A number with at most `places` digits behind its dot, times ten to the power of `places`.
+/// Parses a decimal with at most `places` fractional digits, and returns it multiplied by `10^places`.
 fn decimal(text: &str, places: usize) -> Option<u64> {
     let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
     let is_plain = !whole.is_empty() && (whole.bytes().chain(fraction.bytes())).all(|b| b.is_ascii_digit());
@@ -88,7 +88,7 @@ fn decimal(text: &str, places: usize) -> Option<u64> {
     format!("{whole}{fraction:0<places$}").parse().ok()
 }
 
-/// Metres with or without the letter, as centimetres.
+/// Parses metres, with an optional `m` suffix, into centimetres.
 fn centimetres(text: &str) -> Option<i64> {
     let text = text.strip_suffix(['m', 'M']).unwrap_or(text);
     let (sign, text) = match text.strip_prefix('-') {
@@ -98,7 +98,7 @@ fn centimetres(text: &str) -> Option<i64> {
     Some(sign * i64::try_from(decimal(text, 2)?).ok()?)
 }
 
-/// Centimetres as one digit and a power of ten, rounded down to one digit as other servers do.
+/// Encodes centimetres as a one-digit mantissa and a power of ten. Rounds down, as other servers do.
 fn exponent(centimetres: i64) -> Option<u8> {
     let mut mantissa = u64::try_from(centimetres).ok()?;
     let mut power = 0_u8;
@@ -109,7 +109,7 @@ fn exponent(centimetres: i64) -> Option<u8> {
     (power <= 9).then_some(u8::try_from(mantissa).ok()? << 4 | power)
 }
 
-/// The text of the data; `None` when it is not version 0 or holds numbers that have no text.
+/// Formats LOC RDATA. Returns `None` if the version is not 0 or a value has no presentation format.
 pub(crate) fn show(rdata: &[u8]) -> Option<String> {
     let (&[0, size, horizontal, vertical], rest) = rdata.split_first_chunk::<4>()? else {
         return None;

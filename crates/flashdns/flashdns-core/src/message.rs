@@ -1,4 +1,4 @@
-//! DNS messages: reading a query's fixed parts, writing a reply within a size.
+//! DNS messages: parses the header, question and EDNS of a query, and writes size-limited replies.
 
 use crate::{
     cookie::{CLIENT, SERVER, Sent},
@@ -9,13 +9,13 @@ use crate::{
 };
 
 pub(crate) const HEADER: usize = 12;
-/// An OPT record without options.
+/// Length of an OPT record without options.
 const OPT_LENGTH: usize = 11;
-/// A cookie option with both cookies.
+/// Length of a cookie option with a client and a server cookie.
 const COOKIE_OPTION: usize = 4 + CLIENT + SERVER;
 const CLASS_IN: u16 = 1;
 
-/// Response codes that are sent (RFC 6895, 2.3).
+/// The response codes that this server sends (RFC 6895, 2.3).
 pub(crate) mod rcode {
     pub(crate) const NOERROR: u16 = 0;
     pub(crate) const FORMERR: u16 = 1;
@@ -26,7 +26,7 @@ pub(crate) mod rcode {
     pub(crate) const YXDOMAIN: u16 = 6;
     pub(crate) const BADVERS: u16 = 16;
 
-    /// What a code is called.
+    /// Returns the mnemonic of a response code.
     pub(crate) fn name(code: u16) -> String {
         let names = [
             "NOERROR", "FORMERR", "SERVFAIL", "NXDOMAIN", "NOTIMP", "REFUSED", "YXDOMAIN", "YXRRSET",
@@ -37,7 +37,7 @@ pub(crate) mod rcode {
     }
 }
 
-/// The header's second word.
+/// The second 16-bit word of the header: flags, opcode and response code.
 #[derive(Clone, Copy)]
 pub(crate) struct Flags(u16);
 
@@ -45,7 +45,7 @@ impl Flags {
     pub(crate) const AA: u16 = 0x0400;
     pub(crate) const TC: u16 = 0x0200;
     pub(crate) const RD: u16 = 0x0100;
-    /// What a reply repeats of the query: opcode, RD and CD (RFC 4035, 3.1.6).
+    /// The bits that a reply copies from the query: opcode, RD and CD (RFC 4035, 3.1.6).
     const ECHOED: u16 = 0x7910;
     const QR: u16 = 0x8000;
 
@@ -72,18 +72,18 @@ fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
     Some(u16::from_be_bytes(pair.try_into().ok()?))
 }
 
-/// What a query says of EDNS (RFC 6891).
+/// The EDNS parameters of a query (RFC 6891).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Edns<'q> {
     pub(crate) udp_size: u16,
     pub(crate) version: u8,
     pub(crate) dnssec_ok: bool,
-    /// A name that does not exist may be said to be so in the response code (RFC 9824, 5.1).
+    /// The CO bit: the client accepts NXDOMAIN with a compact denial (RFC 9824, 5.1).
     pub(crate) compact_ok: bool,
     pub(crate) cookie: Option<Sent<'q>>,
 }
 
-/// The question, still in the client's bytes.
+/// The question of a query, borrowed from the message.
 #[derive(Clone, Copy)]
 pub(crate) struct Question<'q> {
     /// Name in wire form as the client wrote it.
@@ -94,7 +94,7 @@ pub(crate) struct Question<'q> {
     raw: &'q [u8],
 }
 
-/// Reads id and flags; `None` for what is too short to be answered at all.
+/// Parses the ID and flags. Returns `None` if the message is shorter than a header.
 pub(crate) fn header(query: &[u8]) -> Option<([u8; 2], Flags)> {
     let header: &[u8; HEADER] = query.first_chunk()?;
     Some((
@@ -103,7 +103,8 @@ pub(crate) fn header(query: &[u8]) -> Option<([u8; 2], Flags)> {
     ))
 }
 
-/// Reads question and EDNS of a standard query. `Err(Some(question))`: malformed behind the question.
+/// Parses the question and EDNS of a standard query. If the query is malformed, the error has the question if
+/// that could be parsed.
 pub(crate) fn body(query: &[u8]) -> Result<(Question<'_>, Option<Edns<'_>>), Option<Question<'_>>> {
     let count = |at| u16_at(query, at).unwrap_or(0);
     let questions = count(4);
@@ -135,7 +136,8 @@ pub(crate) fn body(query: &[u8]) -> Result<(Question<'_>, Option<Edns<'_>>), Opt
     }
 }
 
-/// The question section: one name without compression (nothing stands before it), type and class.
+/// Parses the question and returns it with the offset after it. The name cannot be compressed, because no
+/// name precedes it.
 pub(crate) fn question(query: &[u8]) -> Option<(Question<'_>, usize)> {
     let rest = query.get(HEADER..)?;
     let length = name::wire_len(rest)?;
@@ -149,7 +151,7 @@ pub(crate) fn question(query: &[u8]) -> Option<(Question<'_>, usize)> {
     Some((question, HEADER + raw.len()))
 }
 
-/// Skips one additional record; its EDNS content when it is an OPT.
+/// Parses one additional record. Returns its EDNS parameters if it is an OPT, and the offset after it.
 fn additional_record(query: &[u8], at: usize) -> Option<(Option<Edns<'_>>, usize)> {
     let is_root = *query.get(at)? == 0;
     let fixed = skip_name(query, at)?;
@@ -162,7 +164,8 @@ fn additional_record(query: &[u8], at: usize) -> Option<(Option<Edns<'_>>, usize
     if rtype != Rtype::OPT {
         return Some((None, end));
     }
-    // RFC 6891, 6.1.2: the owner is the root; options fill the data. All but a cookie are ignored.
+    // RFC 6891, 6.1.2: the owner must be the root, and the RDATA consists of options. Only the cookie option
+    // is used.
     if !is_root {
         return None;
     }
@@ -179,7 +182,8 @@ fn additional_record(query: &[u8], at: usize) -> Option<(Option<Edns<'_>>, usize
     ))
 }
 
-/// The first cookie among the options; `None`: they do not fill the data, or the cookie is malformed.
+/// Returns the first cookie option, if any. The outer `None` means that the options or the cookie are
+/// malformed.
 fn cookie(mut rdata: &[u8]) -> Option<Option<Sent<'_>>> {
     const COOKIE: u16 = 10;
     let mut found = None;
@@ -194,7 +198,7 @@ fn cookie(mut rdata: &[u8]) -> Option<Option<Sent<'_>>> {
     Some(found)
 }
 
-/// The position behind a name; a compression pointer ends it and is not followed.
+/// Returns the offset after a name. A compression pointer ends the name and is not followed.
 pub(crate) fn skip_name(query: &[u8], mut at: usize) -> Option<usize> {
     loop {
         match *query.get(at)? {
@@ -206,6 +210,7 @@ pub(crate) fn skip_name(query: &[u8], mut at: usize) -> Option<usize> {
     }
 }
 
+/// A message section. The discriminant is the offset of its record count in the header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Section {
     Answer = 6,
@@ -213,11 +218,11 @@ pub(crate) enum Section {
     Additional = 10,
 }
 
-/// A record set did not fit; nothing of it was written.
+/// Error: the records do not fit into the reply. None of them was written.
 #[derive(Debug)]
 pub(crate) struct Full;
 
-/// A place in a reply to go back to.
+/// A position in a reply that the writer can roll back to.
 #[derive(Clone, Copy)]
 pub(crate) struct Mark {
     length: usize,
@@ -225,16 +230,18 @@ pub(crate) struct Mark {
     counts: [u8; 6],
 }
 
-/// Writes one reply. `'a` is how long the names it may compress against live: query and snapshot.
+/// Writes one reply. `'a` is the lifetime of the names used for compression, which are borrowed from the
+/// query and the snapshot.
 pub(crate) struct Writer<'o, 'a> {
     out: &'o mut Vec<u8>,
-    /// Bytes that records may fill; the OPT record's are set aside.
+    /// The size limit for records, after reserving space for the OPT record.
     limit: usize,
     edns: Option<Edns<'a>>,
     /// The server's cookie, when the client sent one.
     cookie: Option<[u8; 16]>,
-    /// Names written in full or in part, with the position of each.
+    /// The names written so far with their offsets, as targets for compression pointers.
     names: [(u16, &'a [u8]); MAX_COMPRESSION_NAMES],
+    /// Number of used entries in `names`.
     known: usize,
 }
 
@@ -269,7 +276,7 @@ impl<'o, 'a> Writer<'o, 'a> {
         writer
     }
 
-    /// Sends a cookie along, whose room comes out of the limit.
+    /// Adds a server cookie to the reply and reserves space for it.
     pub(crate) fn with_cookie(mut self, cookie: Option<[u8; 16]>) -> Self {
         if cookie.is_some() {
             self.limit = self.limit.saturating_sub(COOKIE_OPTION);
@@ -278,7 +285,7 @@ impl<'o, 'a> Writer<'o, 'a> {
         self
     }
 
-    /// Whether it has no record yet.
+    /// Whether the reply has no records yet.
     pub(crate) fn is_empty(&self) -> bool {
         self.out.get(6..12).is_some_and(|counts| counts == [0; 6])
     }
@@ -287,7 +294,7 @@ impl<'o, 'a> Writer<'o, 'a> {
         self.patch(2, |word| word | flag);
     }
 
-    /// Replaces the low four bits of the response code; the rest travels in OPT.
+    /// Sets the low four bits of the response code. The upper bits go into the OPT record.
     fn set_rcode(&mut self, rcode: u16) {
         self.patch(2, |word| (word & !0xf) | (rcode & 0xf));
     }
@@ -303,12 +310,12 @@ impl<'o, 'a> Writer<'o, 'a> {
         self.patch(at, |word| word.wrapping_add(records));
     }
 
-    /// Marks the reply as cut short.
+    /// Sets the TC flag.
     pub(crate) fn truncate(&mut self) {
         self.set(Flags::TC);
     }
 
-    /// Where the reply ends now.
+    /// Returns the current position, for a later [`Self::back`].
     pub(crate) fn mark(&self) -> Mark {
         let counts = self.out.get(6..).and_then(|rest| rest.first_chunk());
         Mark {
@@ -318,7 +325,7 @@ impl<'o, 'a> Writer<'o, 'a> {
         }
     }
 
-    /// Takes back what was written since.
+    /// Discards everything that was written after `mark`.
     pub(crate) fn back(&mut self, mark: Mark) {
         self.out.truncate(mark.length);
         self.known = mark.known;
@@ -327,7 +334,7 @@ impl<'o, 'a> Writer<'o, 'a> {
         }
     }
 
-    /// Writes one record whose data holds no name that is compressed, whole or not at all.
+    /// Writes one record whose RDATA has no compressible names. Writes nothing if it does not fit.
     pub(crate) fn put_opaque(
         &mut self,
         section: Section,
@@ -355,7 +362,7 @@ impl<'o, 'a> Writer<'o, 'a> {
         Ok(())
     }
 
-    /// As [`Self::put_opaque`], for an owner that is some labels in front of a name.
+    /// Like [`Self::put_opaque`], for an owner that consists of `labels` followed by `name`.
     pub(crate) fn put_prefixed(
         &mut self,
         section: Section,
@@ -370,7 +377,7 @@ impl<'o, 'a> Writer<'o, 'a> {
             .inspect_err(|_| self.back(mark))
     }
 
-    /// Writes a record set whole or not at all.
+    /// Writes a record set, or nothing if it does not fit completely.
     pub(crate) fn put_set(&mut self, section: Section, owner: &'a [u8], set: Set<'a>) -> Result<(), Full> {
         let start = self.out.len();
         let known = self.known;
@@ -387,7 +394,7 @@ impl<'o, 'a> Writer<'o, 'a> {
         Ok(())
     }
 
-    /// Writes one record whole or not at all.
+    /// Writes one record, or nothing if it does not fit.
     pub(crate) fn put(
         &mut self,
         section: Section,
@@ -435,7 +442,8 @@ impl<'o, 'a> Writer<'o, 'a> {
         self.out.extend_from_slice(rest);
     }
 
-    /// Writes a name, its longest tail that is known as a pointer (RFC 1035, 4.1.4).
+    /// Writes a name, replacing its longest suffix that is already in the reply with a pointer (RFC 1035,
+    /// 4.1.4).
     fn put_name(&mut self, name: &'a [u8]) {
         let start = self.out.len();
         let mut tail = name;
@@ -454,7 +462,7 @@ impl<'o, 'a> Writer<'o, 'a> {
         if tail.len() <= 1 {
             self.out.push(0);
         }
-        // Pointers have 14 bits.
+        // A pointer has 14 bits, and must be able to reach every label of the name.
         if let Ok(start) = u16::try_from(start)
             && start < 0x3f00
             && tail.len() < name.len()
@@ -463,7 +471,7 @@ impl<'o, 'a> Writer<'o, 'a> {
         }
     }
 
-    /// Makes later names point at this one, while there is room.
+    /// Records a name as a compression target, unless the table is full.
     fn remember(&mut self, at: u16, name: &'a [u8]) {
         if let Some(slot) = self.names.get_mut(self.known) {
             *slot = (at, name);
@@ -471,7 +479,7 @@ impl<'o, 'a> Writer<'o, 'a> {
         }
     }
 
-    /// Where a tail stands in the reply already.
+    /// Returns the offset at which a name suffix already occurs in the reply.
     fn position(&self, tail: &[u8]) -> Option<u16> {
         self.names.iter().take(self.known).find_map(|&(at, known)| {
             let skip = known.len().checked_sub(tail.len())?;
@@ -481,12 +489,12 @@ impl<'o, 'a> Writer<'o, 'a> {
         })
     }
 
-    /// Takes a flag back.
     pub(crate) fn clear(&mut self, flag: u16) {
         self.patch(2, |word| word & !flag);
     }
 
-    /// Replaces the serial of the SOA record just written: SOA data ends in five numbers, serial first.
+    /// Replaces the serial of the SOA record that was written last. SOA RDATA ends in five 32-bit numbers, of
+    /// which the serial is the first.
     pub(crate) fn set_last_serial(&mut self, serial: u32) {
         let at = self.out.len().saturating_sub(20);
         if let Some(field) = self.out.get_mut(at..at + 4) {
@@ -494,7 +502,7 @@ impl<'o, 'a> Writer<'o, 'a> {
         }
     }
 
-    /// Ends the reply: response code and OPT.
+    /// Completes the reply: sets the response code and appends the OPT record.
     pub(crate) fn finish(mut self, rcode: u16) {
         self.set_rcode(rcode);
         if let Some(edns) = self.edns {
@@ -503,7 +511,7 @@ impl<'o, 'a> Writer<'o, 'a> {
             let flags = if edns.dnssec_ok { 0x80 } else { 0 };
             let cookie = self.cookie.zip(edns.cookie);
             let [length, option] = match cookie {
-                // Both fit a byte: 28 and 24.
+                // The RDATA length and the option length both fit into one byte.
                 Some(_) => [28, 24],
                 None => [0, 0],
             };
@@ -519,7 +527,8 @@ impl<'o, 'a> Writer<'o, 'a> {
     }
 }
 
-/// Whether a label of `name` starts at `at`: equal bytes in the middle of a label are not a tail.
+/// Whether a label of `name` starts at the given offset. Bytes that match in the middle of a label are not a
+/// name suffix.
 pub(crate) fn starts_label(name: &[u8], at: usize) -> bool {
     let mut start = 0;
     while start < at {
@@ -531,7 +540,7 @@ pub(crate) fn starts_label(name: &[u8], at: usize) -> bool {
     start == at
 }
 
-/// Writes a reply without records: the question where it can be read, and a response code.
+/// Writes a reply with a response code and no records. It echoes the question if that can be parsed.
 pub(crate) fn reply(query: &[u8], rcode: u16, out: &mut Vec<u8>) {
     out.clear();
     let Some((id, flags)) = header(query) else { return };
@@ -547,7 +556,7 @@ pub(crate) fn reply(query: &[u8], rcode: u16, out: &mut Vec<u8>) {
     .finish(rcode);
 }
 
-/// Writes a reply that says nothing but that the client shall come over TCP.
+/// Writes an empty reply with the TC flag, which makes the client retry over TCP.
 pub(crate) fn truncated(query: &[u8], out: &mut Vec<u8>) {
     reply(query, rcode::NOERROR, out);
     if let Some(flags) = out.get_mut(2) {

@@ -1,7 +1,8 @@
 //! Domain names in lower-case wire form.
 //!
-//! Wire form is a row of length-prefixed labels ending in the empty root label. Length bytes are at most
-//! 63 and so never look like a letter: comparing and lower-casing whole names as ASCII bytes is right.
+//! Wire form is a sequence of length-prefixed labels that ends with the empty root label. A length byte is at
+//! most 63 and so is never an ASCII letter. Whole names can therefore be compared and lower-cased as ASCII
+//! bytes.
 
 use std::{borrow::Borrow, fmt, str::FromStr};
 
@@ -11,7 +12,7 @@ use crate::limits::{MAX_LABEL, MAX_NAME};
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct DnsName(Box<[u8]>);
 
-/// Why a text is not a domain name.
+/// The reason why a domain name is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
     /// Two dots in a row, or one at the start.
@@ -38,10 +39,7 @@ impl DnsName {
         Self(Box::new([0]))
     }
 
-    /// Reads an uncompressed name that fills `wire` exactly; upper case becomes lower case.
-    ///
-    /// # Errors
-    /// [`NameError::BadWire`].
+    /// Parses an uncompressed name that fills `wire` exactly, and converts it to lower case.
     pub fn from_wire(wire: &[u8]) -> Result<Self, NameError> {
         if wire_len(wire) != Some(wire.len()) {
             return Err(NameError::BadWire);
@@ -49,16 +47,15 @@ impl DnsName {
         Ok(Self(wire.to_ascii_lowercase().into()))
     }
 
-    /// The wire form.
     #[must_use]
     pub fn wire(&self) -> &[u8] {
         &self.0
     }
 
-    /// Puts one more label, given as text without dots, in front.
+    /// Returns the name with `label` prepended. `label` is plain text without dots.
     ///
     /// # Errors
-    /// [`NameError`] when the label or the whole name is too long or the label is empty.
+    /// Fails if the label is empty, or if the label or the resulting name is too long.
     pub fn child(&self, label: &str) -> Result<Self, NameError> {
         let bytes = label.as_bytes();
         if bytes.is_empty() {
@@ -76,13 +73,13 @@ impl DnsName {
         Ok(Self(wire.into()))
     }
 
-    /// The name without its first label; `None` for the root.
+    /// Returns the name without its first label, or `None` for the root.
     #[must_use]
     pub fn parent(&self) -> Option<Self> {
         parent(&self.0).map(|wire| Self(wire.into()))
     }
 
-    /// Whether `self` is `ancestor` or lies below it.
+    /// Whether `self` is `ancestor` or a subdomain of it.
     #[must_use]
     pub fn is_within(&self, ancestor: &Self) -> bool {
         let mut rest: &[u8] = &self.0;
@@ -97,7 +94,7 @@ impl DnsName {
         }
     }
 
-    /// Whether it is the name of an address, or of a network (RFC 1035, 3.5; RFC 3596, 2.5).
+    /// Whether this is a reverse name of an address or a network (RFC 1035, 3.5; RFC 3596, 2.5).
     #[must_use]
     pub fn is_reverse(&self) -> bool {
         self.0.ends_with(b"\x04arpa\0")
@@ -120,14 +117,15 @@ impl DnsName {
         self.0.starts_with(b"\x01*")
     }
 
-    /// Bytes that sort in canonical order, and with which the keys of all names below this one begin.
+    /// Returns a key that sorts in canonical DNS order. It is a prefix of the keys of all subdomains.
     #[must_use]
     pub fn sort_key(&self) -> Vec<u8> {
         crate::dnssec::canonical::sort_key(self.wire())
     }
 }
 
-/// Length of the uncompressed name at the start of `wire`, or `None` when there is no whole valid one.
+/// Returns the length of the uncompressed name at the start of `wire`, or `None` if it is incomplete or
+/// invalid.
 #[must_use]
 pub fn wire_len(wire: &[u8]) -> Option<usize> {
     let mut at = 0;
@@ -144,7 +142,7 @@ pub fn wire_len(wire: &[u8]) -> Option<usize> {
     }
 }
 
-/// The wire name without its first label; `None` for the root (and for what is no name).
+/// Returns a wire-form name without its first label, or `None` for the root and for malformed input.
 pub(crate) fn parent(wire: &[u8]) -> Option<&[u8]> {
     match wire.first() {
         None | Some(0) => None,
@@ -167,7 +165,7 @@ impl Borrow<[u8]> for DnsName {
 impl FromStr for DnsName {
     type Err = NameError;
 
-    /// Reads presentation format (RFC 1035, 5.1: `\.` and `\032` are escapes). The last dot may be missing.
+    /// Parses presentation format (RFC 1035, 5.1: `\.` and `\032` are escapes). The trailing dot is optional.
     fn from_str(text: &str) -> Result<Self, NameError> {
         let mut wire = read(text, &[0])?;
         wire.make_ascii_lowercase();
@@ -175,8 +173,8 @@ impl FromStr for DnsName {
     }
 }
 
-/// Reads presentation format into wire form, letters as they are; a name without a last dot lies below
-/// `origin`, itself in wire form.
+/// Parses presentation format into wire form, preserving case. A name without a trailing dot is relative to
+/// `origin`, which is in wire form.
 pub(crate) fn read(text: &str, origin: &[u8]) -> Result<Vec<u8>, NameError> {
     if text == "." {
         return Ok(vec![0]);
@@ -213,7 +211,7 @@ pub(crate) fn read(text: &str, origin: &[u8]) -> Result<Vec<u8>, NameError> {
     Ok(wire)
 }
 
-/// Presentation format of a name in wire form, letters as they are.
+/// Formats a wire-form name in presentation format, preserving case.
 pub(crate) fn show(wire: &[u8]) -> String {
     let mut shown = String::new();
     let mut rest = wire;
@@ -253,8 +251,8 @@ fn unescape(bytes: &mut std::str::Bytes<'_>) -> Result<u8, NameError> {
 }
 
 impl fmt::Display for DnsName {
-    /// Presentation format with the last dot; whatever is not a letter, digit, `-`, `_` or `*` is escaped,
-    /// so that a name is also safe in a key or a log line.
+    /// Formats the name with the trailing dot. Every byte except letters, digits, `-`, `_` and `*` is
+    /// escaped, so the result is safe to use in a storage key or a log line.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&show(&self.0))
     }

@@ -1,10 +1,11 @@
-//! One name and its records as a row of bytes, ready to be copied into replies.
+//! The packed encoding of one name and its records (a "row"), from which RDATA is copied directly into
+//! replies.
 //!
 //! ```text
 //!   name's length u8 | flags u8 | record sets u16 | children u32 | name | set*
 //!   set:  type u16 | time to live u32 | records u16 | bytes u16 | (length u16 | data)*
 //! ```
-//! Numbers are big-endian. The row knows its own length, so rows stand one behind the other in a shard.
+//! Numbers are big-endian. A row is self-delimiting, so a shard stores rows back to back.
 
 use crate::rr::{RrSet, Rtype};
 
@@ -14,11 +15,12 @@ const HAS_SOA: u8 = 1;
 const HAS_NS: u8 = 2;
 const HAS_DNAME: u8 = 4;
 
-/// A stored name. Copies of one node of one snapshot share their address, which is how zones are told apart.
+/// A borrowed view of one row. Views of the same name in the same snapshot have the same address, which is
+/// used to compare zones.
 #[derive(Clone, Copy)]
 pub(crate) struct Node<'a>(&'a [u8]);
 
-/// A stored record set.
+/// A borrowed view of one record set in a row.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Set<'a> {
     pub(crate) rtype: Rtype,
@@ -41,7 +43,8 @@ fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
         .map(|four| u32::from_be_bytes(*four))
 }
 
-/// Appends a node. `false`, and nothing is written: more sets than the row can count.
+/// Appends a row. Returns `false`, and writes nothing, if the name length or the number of sets overflows its
+/// header field.
 pub(crate) fn write(out: &mut Vec<u8>, name: &[u8], children: u32, sets: &[RrSet]) -> bool {
     let (Ok(length), Ok(count)) = (u8::try_from(name.len()), u16::try_from(sets.len())) else {
         return false;
@@ -78,7 +81,7 @@ pub(crate) fn write(out: &mut Vec<u8>, name: &[u8], children: u32, sets: &[RrSet
     true
 }
 
-/// Room that [`write`] needs at most.
+/// Returns an upper bound on the number of bytes that [`write`] appends.
 pub(crate) fn size(name: &[u8], sets: &[RrSet]) -> usize {
     let set = |set: &RrSet| SET_HEADER + set.rdatas().iter().map(|rdata| rdata.len() + 2).sum::<usize>();
     HEADER + name.len() + sets.iter().map(set).sum::<usize>()
@@ -91,7 +94,7 @@ pub(crate) fn set_children(row: &mut [u8], children: u32) {
     }
 }
 
-/// The nodes whose rows stand one behind the other.
+/// Iterates over concatenated rows.
 pub(crate) fn rows(mut bytes: &[u8]) -> impl Iterator<Item = Node<'_>> {
     std::iter::from_fn(move || {
         let (row, rest) = bytes.split_at_checked(Node::at(bytes).len())?;
@@ -101,12 +104,12 @@ pub(crate) fn rows(mut bytes: &[u8]) -> impl Iterator<Item = Node<'_>> {
 }
 
 impl<'a> Node<'a> {
-    /// The node whose row starts `row`.
+    /// Creates a view of the row at the start of `row`.
     pub(crate) fn at(row: &'a [u8]) -> Self {
         Self(row)
     }
 
-    /// A name that is there and has no records.
+    /// Returns a node without records, for a name that exists but is empty.
     pub(crate) fn vacant() -> Self {
         Self(&[0; HEADER])
     }
@@ -116,7 +119,7 @@ impl<'a> Node<'a> {
         self.0.get(HEADER..HEADER + length).unwrap_or(&[])
     }
 
-    /// Names directly below this one.
+    /// Returns the number of direct children of this name.
     pub(crate) fn children(self) -> u32 {
         u32_at(self.0, 4).unwrap_or(0)
     }
@@ -125,7 +128,7 @@ impl<'a> Node<'a> {
         self.0.get(1).is_some_and(|flags| flags & flag != 0)
     }
 
-    /// Whether a zone starts here.
+    /// Whether this name is a zone apex.
     pub(crate) fn is_apex(self) -> bool {
         self.has(HAS_SOA)
     }
@@ -138,6 +141,7 @@ impl<'a> Node<'a> {
         self.has(HAS_DNAME)
     }
 
+    /// Whether the node has neither records nor children.
     pub(crate) fn is_vacant(self) -> bool {
         self.children() == 0 && u16_at(self.0, 2).unwrap_or(0) == 0
     }
@@ -154,29 +158,29 @@ impl<'a> Node<'a> {
         self.sets().find(|set| set.rtype == rtype)
     }
 
-    /// Its record sets on their own.
+    /// Returns owned copies of the record sets.
     pub(crate) fn to_sets(self) -> Vec<RrSet> {
         self.sets().filter_map(Set::to_owned).collect()
     }
 
-    /// The row itself.
+    /// Returns the bytes of the row.
     pub(crate) fn row(self) -> &'a [u8] {
         self.0.get(..self.len()).unwrap_or(&[])
     }
 
-    /// Bytes of the row.
+    /// Returns the length of the row in bytes.
     pub(crate) fn len(self) -> usize {
         let sets = self.sets().map(|set| SET_HEADER + set.data.len()).sum::<usize>();
         HEADER + self.name().len() + sets
     }
 
-    /// Whether both are the same place of the same snapshot.
+    /// Whether both are views of the same row in the same snapshot.
     pub(crate) fn is(self, other: Node<'_>) -> bool {
         std::ptr::eq(self.0.as_ptr(), other.0.as_ptr())
     }
 }
 
-/// The sets of a node.
+/// Iterator over the record sets of a node.
 pub(crate) struct Sets<'a> {
     left: u16,
     rest: &'a [u8],
@@ -201,7 +205,7 @@ impl<'a> Iterator for Sets<'a> {
 }
 
 impl<'a> Set<'a> {
-    /// The data of each record, sorted.
+    /// Iterates over the RDATA of each record, in sorted order.
     pub(crate) fn rdatas(self) -> impl Iterator<Item = &'a [u8]> {
         let mut rest = self.data;
         std::iter::from_fn(move || {
@@ -212,12 +216,12 @@ impl<'a> Set<'a> {
         })
     }
 
-    /// Bytes that the set takes in a reply, roughly.
+    /// Returns the approximate size of the set in a reply, in bytes.
     pub(crate) fn weight(self) -> usize {
         self.data.len() + 10 * usize::from(self.records)
     }
 
-    /// The set on its own.
+    /// Returns an owned copy of the set.
     pub(crate) fn to_owned(self) -> Option<RrSet> {
         RrSet::new(self.rtype, self.ttl_s, self.rdatas().map(Into::into).collect()).ok()
     }

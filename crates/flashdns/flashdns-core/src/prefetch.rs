@@ -1,5 +1,7 @@
-//! Overlaps the cache misses of a batch of queries. In a large zone, each lookup waits for memory twice: for its slot, and for its
-//! row. Loads that do not depend on each other wait together.
+//! Overlaps the CPU cache misses of a batch of queries.
+//!
+//! In a large zone, each lookup misses the cache twice: for its hash table slot, and for its row. Issuing
+//! these loads for the whole batch first lets the CPU wait for them in parallel.
 
 use std::hint::black_box;
 
@@ -10,11 +12,12 @@ use crate::{
     tree::Snapshot,
 };
 
-/// A tree with fewer names stays in the cache.
+/// A tree with fewer names fits into the CPU cache and is not prefetched.
 const MIN_NAMES: usize = 4096;
 
 impl Snapshot {
-    /// Touches the memory that the first [`PREFETCH`] queries will need. It changes no answer.
+    /// Loads the memory that the first [`PREFETCH`] queries will need into the CPU cache. It has no effect on
+    /// the responses.
     pub fn prefetch<'q>(&self, queries: impl Iterator<Item = &'q [u8]>) {
         let mut queries = queries.peekable();
         let Some(first) = queries.next().filter(|_| queries.peek().is_some()) else {

@@ -1,4 +1,4 @@
-//! The zones with a tree of their own, and which tree answers a query.
+//! The index of zones that have their own tree, and the choice of the tree that answers a query.
 //!
 //! Each primary and secondary zone has its own tree, so zones nest without mixing their records, and zones of the same name can
 //! exist for different tenants. The cluster's built-in zones share the main tree.
@@ -15,7 +15,7 @@ use crate::{
 /// Who gets answers from a zone besides its owner's guests. Each level includes those before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Audience {
-    /// Nobody else.
+    /// Only the owner's guests.
     Owner,
     /// Clients that query this server as an authoritative server.
     Direct,
@@ -25,16 +25,14 @@ pub enum Audience {
     Everyone,
 }
 
-/// A zone as queries find it. Secondary zones are served in the same way, with the root as their owner.
+/// A zone with its own tree. Secondary zones use this type too, with the root as their owner.
 #[derive(Debug)]
 pub struct Primary {
-    /// Name of the zone.
     pub apex: DnsName,
     /// The [`Guest::zone`] of the owner's guests.
     pub owner: DnsName,
-    /// Who else sees it.
+    /// Which other clients see the zone.
     pub audience: Audience,
-    /// Its records.
     pub tree: Snapshot,
 }
 
@@ -45,7 +43,7 @@ type ByApex = imbl::GenericHashMap<
     imbl::shared_ptr::DefaultSharedPtr,
 >;
 
-/// Zones by name. Clones share what has not changed.
+/// Zones indexed by apex. Clones share unchanged entries.
 #[derive(Clone, Debug)]
 pub struct Primaries {
     by_apex: ByApex,
@@ -61,11 +59,11 @@ impl Default for Primaries {
     }
 }
 
-/// A client, as far as it decides which zones are visible.
+/// The properties of a client that decide which zones it can see.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Viewer<'a> {
     pub(crate) guest: Option<&'a Guest>,
-    /// The narrowest audience that includes the client, whoever owns the zone.
+    /// The narrowest audience that includes the client, regardless of who owns the zone.
     pub(crate) audience: Audience,
 }
 
@@ -89,7 +87,7 @@ fn suffixes(name: &[u8]) -> impl Iterator<Item = &[u8]> {
 }
 
 impl Primaries {
-    /// Replaces the zones of a name. A client gets the first one that it may see.
+    /// Replaces the zones with this apex. A client is answered from the first one that it may see.
     pub fn set(&mut self, apex: &DnsName, zones: Vec<Arc<Primary>>) {
         if zones.is_empty() {
             self.by_apex.remove(apex.wire());
@@ -99,7 +97,7 @@ impl Primaries {
         }
     }
 
-    /// The closest visible zone at or above a lower-case name.
+    /// Returns the closest visible zone at or above a lower-case name.
     pub(crate) fn closest(&self, name: &[u8], viewer: Viewer<'_>) -> Option<&Primary> {
         suffixes(name)
             .filter(|apex| self.lengths.may_contain(apex))
@@ -109,7 +107,7 @@ impl Primaries {
 }
 
 impl Snapshot {
-    /// The same snapshot with these primary zones beside its own.
+    /// Attaches the index of primary zones to the snapshot.
     #[must_use]
     pub fn with_primaries(mut self, primaries: Arc<Primaries>) -> Self {
         self.primaries = (!primaries.by_apex.is_empty()).then_some(primaries);
@@ -129,8 +127,8 @@ impl Snapshot {
             .is_some()
     }
 
-    /// The primary zone that answers for a name; `None`: the main tree does. A DS record belongs to the parent zone, if
-    /// that is served here (RFC 4035, 3.1.4.1).
+    /// Returns the primary zone that answers for a name, or `None` if the main tree does. A DS record belongs
+    /// to the parent zone, if that is served here (RFC 4035, 3.1.4.1).
     pub(crate) fn primary_for(&self, name: &[u8], is_ds: bool, viewer: Viewer<'_>) -> Option<&Primary> {
         let primaries = self.primaries.as_deref()?;
         let mut buffer = [0; MAX_NAME];
@@ -148,7 +146,8 @@ impl Snapshot {
         let name = above.unwrap_or(lower);
         let primary = primaries.closest(name, viewer)?;
         let is_in_own_network = |guest: &Guest| self.inside(guest.network, lower).is_some();
-        // Of two zones with one name, a private zone comes first and a public one last.
+        // If the main tree has a zone with the same apex, that zone wins over a private zone and loses to a
+        // public one.
         let least = primary.apex.wire().len() + usize::from(primary.audience == Audience::Owner);
         let is_main_closer = has_main_apex(name, least) || viewer.guest.is_some_and(is_in_own_network);
         (!is_main_closer).then_some(primary)

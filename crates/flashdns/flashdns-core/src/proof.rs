@@ -1,4 +1,4 @@
-//! What a signed zone adds to an answer: signatures, and proofs of what is not there.
+//! The DNSSEC parts of a response: signatures and proofs of nonexistence.
 
 use super::answer::{Failed, Responder, Step};
 use crate::{
@@ -24,13 +24,13 @@ impl From<Full> for Failed {
 /// Where a zone's signatures come from.
 #[derive(Clone, Copy)]
 pub(crate) enum Signing<'a> {
-    /// They are made here: ahead of the query, or else for it.
+    /// This server signs the zone, either in advance or on demand for the query.
     Online(&'a Zone),
-    /// They came with a transfer.
+    /// The signatures were received in a zone transfer.
     Stored(&'a Chain),
 }
 
-/// Where a name lies in its zone.
+/// The position of a name in its zone.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Side {
     Apex,
@@ -38,7 +38,8 @@ pub(crate) enum Side {
     Cut,
 }
 
-/// Types that stand at a name, as the zone that is asked sees it; `denied` is not among them.
+/// Returns the NSEC types of a name as seen from the zone that answers. `denied` is excluded from the types
+/// that an ALIAS implies.
 fn types(step: &Step<'_>, node: Node<'_>, denied: Rtype) -> Vec<u16> {
     let side = match (step.parent_side || step.walk.cut.is_some(), node.is(step.zone)) {
         (true, _) => Side::Cut,
@@ -48,13 +49,13 @@ fn types(step: &Step<'_>, node: Node<'_>, denied: Rtype) -> Vec<u16> {
     types_at(node, side, denied)
 }
 
-/// The types of a name's NSEC record; `denied` is not among them.
+/// Returns the types for a name's NSEC record. `denied` is excluded from the types that an ALIAS implies.
 pub(crate) fn types_at(node: Node<'_>, side: Side, denied: Rtype) -> Vec<u16> {
     let is_cut = side == Side::Cut;
     let is_apex = side == Side::Apex;
     let is_here = |rtype: Rtype| match rtype {
         Rtype::NS => true,
-        // At the top of a zone it belongs to the zone above.
+        // A DS record at the apex belongs to the parent zone.
         Rtype::DS => !is_apex,
         rtype => !is_cut && !denial::is_made(rtype),
     };
@@ -67,7 +68,7 @@ pub(crate) fn types_at(node: Node<'_>, side: Side, denied: Rtype) -> Vec<u16> {
 }
 
 impl<'a> Responder<'_, 'a> {
-    /// How the zone is signed, if it is.
+    /// Returns the signing state of the step's zone, if this server signs it.
     pub(crate) fn signing(&self, step: &Step<'a>) -> Option<&'a Zone> {
         if self.snapshot.signing.len() <= 1 {
             return self
@@ -79,7 +80,7 @@ impl<'a> Responder<'_, 'a> {
         self.snapshot.signing.get(step.zone.name())
     }
 
-    /// How the response is signed, if the zone is signed and signatures are wanted.
+    /// Returns the source of signatures, if the zone is signed and the query has the DO bit.
     pub(crate) fn signs(&self, step: &Step<'a>) -> Option<Signing<'a>> {
         if !self.dnssec_ok {
             return None;
@@ -89,12 +90,12 @@ impl<'a> Responder<'_, 'a> {
         online.or_else(|| stored().map(|chain| Signing::Stored(chain)))
     }
 
-    /// Whether a missing name is proved as one without types.
+    /// Whether the zone uses compact denial, which proves a nonexistent name as a name without types.
     pub(crate) fn denies_compactly(&self, step: &Step<'a>) -> bool {
         matches!(self.signs(step), Some(Signing::Online(zone)) if *zone.denial() == Denial::Compact)
     }
 
-    /// Whether the question can only be answered by a zone that can be signed, and this one cannot.
+    /// Whether the query needs DNSSEC records that the zone cannot produce now.
     pub(crate) fn is_unable(&self, step: &Step<'a>) -> bool {
         let needs = self.dnssec_ok
             || denial::is_made(self.question.rtype)
@@ -105,7 +106,7 @@ impl<'a> Responder<'_, 'a> {
         needs && self.signing(step).is_some_and(|zone| !zone.is_able(self.now_s))
     }
 
-    /// Writes a set, with its signatures where `zone` signs it, or nothing of it.
+    /// Writes a set, with its signatures if `zone` is given. Writes nothing if they do not all fit.
     pub(crate) fn put_set(
         &mut self,
         section: Section,
@@ -147,7 +148,7 @@ impl<'a> Responder<'_, 'a> {
         Ok(())
     }
 
-    /// Writes the zone's SOA with its serial, and its signatures where it is signed.
+    /// Writes the zone's SOA with the current serial, and its signatures if the zone is signed.
     pub(crate) fn put_soa(
         &mut self,
         section: Section,
@@ -158,7 +159,7 @@ impl<'a> Responder<'_, 'a> {
         let Some(rdata) = set.rdatas().next() else {
             return Ok(());
         };
-        // The serial rises with what others do, which is no guest's business.
+        // Guests see a constant serial, because the real one would reveal other tenants' activity.
         let serial = match self.guest {
             Some(_) => 1,
             None => self.snapshot.serial_at(step.zone.name()),
@@ -172,6 +173,7 @@ impl<'a> Responder<'_, 'a> {
             Some(Signing::Online(zone)) => zone,
         };
         let mut data = rdata.to_vec();
+        // The serial is the first of the five 32-bit numbers at the end of the RDATA.
         let at = data.len().saturating_sub(20);
         if let Some(field) = data.get_mut(at..at + 4) {
             field.copy_from_slice(&serial.to_be_bytes());
@@ -213,12 +215,13 @@ impl<'a> Responder<'_, 'a> {
         negative_ttl(soa.map_or(0, |soa| soa.ttl_s), data)
     }
 
-    /// Proves that the name has no such type, or (`None`) that there is no such name.
+    /// Proves that the name lacks the queried type, or that it does not exist if `node` is `None`.
     pub(crate) fn deny(&mut self, step: &Step<'a>, node: Option<Node<'a>>) -> Result<(), Failed> {
         let Some(signing) = self.signs(step) else {
             return Ok(());
         };
-        // The chain has the types that an ALIAS's target had when it was last resolved.
+        // The precomputed chain is not used for an ALIAS, because it lists the types that the target had when
+        // it was last resolved.
         let has_alias = node.is_some_and(|node| node.set(Rtype::ALIAS).is_some());
         let zone = match (signing, self.links(signing).filter(|_| !has_alias)) {
             (Signing::Stored(chain), _) => return self.deny_stored((chain, self.snapshot), step),
@@ -233,7 +236,7 @@ impl<'a> Responder<'_, 'a> {
         self.put_nsec(Section::Authority, step, 0, types, zone)
     }
 
-    /// The DS of a cut, or that it has none: then nothing below needs signatures.
+    /// Writes the DS set of a zone cut, or the proof that there is none, which makes the delegation insecure.
     pub(crate) fn vouch(&mut self, step: &Step<'a>, cut: Node<'a>, start: usize) -> Result<(), Failed> {
         let Some(zone) = self.signs(step) else {
             return Ok(());
@@ -249,7 +252,8 @@ impl<'a> Responder<'_, 'a> {
         }
     }
 
-    /// Answers questions for the records that signing itself brings. `None`: it is another question.
+    /// Answers NSEC and RRSIG queries, whose records are generated by signing. Returns `None` for other
+    /// queries.
     pub(crate) fn made(&mut self, step: &Step<'a>, node: Node<'a>) -> Option<Result<(), Failed>> {
         let zone = self.signing(step)?;
         match self.question.rtype {
@@ -257,7 +261,7 @@ impl<'a> Responder<'_, 'a> {
                 let types = types(step, node, Rtype::NSEC);
                 Some(self.put_nsec(Section::Answer, step, 0, types, zone))
             }
-            // As for ANY: one set's are enough (RFC 8482, 4.1).
+            // As with ANY, return the signatures of only one set (RFC 8482, 4.1).
             Rtype::RRSIG => {
                 let sets = node.sets().filter(|set| !denial::is_made(set.rtype));
                 let set = sets.filter(|set| set.rtype != Rtype::SOA);

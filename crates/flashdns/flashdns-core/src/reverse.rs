@@ -14,16 +14,16 @@ use crate::name::{DnsName, NameError, parent};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReverseNetwork(IpNet);
 
-/// Why a text is not a network with a reverse zone of its own.
+/// The reason why a text is not a network with its own reverse zone.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NetworkError {
-    /// Not ADDRESS/PREFIX.
+    /// The text is not of the form ADDRESS/PREFIX.
     #[error("`{0}` is not a network; write it as ADDRESS/PREFIX, for example 10.77.0.0/16")]
     Syntax(String),
-    /// A reverse zone covers whole labels only.
+    /// The prefix does not end at a label boundary of the reverse name.
     #[error("`{0}` has no reverse zone of its own: use /8, /16 or /24 for IPv4, a multiple of 4 for IPv6")]
     Alignment(String),
-    /// Bits set behind the prefix.
+    /// The address has bits set after the prefix.
     #[error("`{0}` has host bits set")]
     HostBits(String),
 }
@@ -59,7 +59,7 @@ impl ReverseNetwork {
     /// The apex of the network's reverse zone, such as `77.10.in-addr.arpa.`.
     ///
     /// # Errors
-    /// Never for a network that was parsed; the name's limits cannot be reached.
+    /// Never fails in practice: a reverse name cannot exceed the limits of a name.
     pub fn zone(&self) -> Result<DnsName, NameError> {
         let mut name = pointer_name(self.0.addr())?;
         let cut = match self.0.addr() {
@@ -76,7 +76,7 @@ impl ReverseNetwork {
 /// The name that holds an address's PTR record, such as `5.0.77.10.in-addr.arpa.`.
 ///
 /// # Errors
-/// Never: the name's limits cannot be reached.
+/// Never fails in practice: a reverse name cannot exceed the limits of a name.
 pub fn pointer_name(address: IpAddr) -> Result<DnsName, NameError> {
     match address {
         IpAddr::V4(v4) => v4_pointer(v4),
@@ -84,12 +84,12 @@ pub fn pointer_name(address: IpAddr) -> Result<DnsName, NameError> {
     }
 }
 
-/// Whether a name in wire form is that of a network rather than of an address.
+/// Whether a wire-form name is the reverse name of a network, not of a single address.
 pub(crate) fn is_part(name: &[u8]) -> bool {
     let mut labels = 0;
     let mut at = name;
     while let Some(above) = parent(at) {
-        labels = labels + 1;
+        labels += 1;
         at = above;
     }
     (name.ends_with(b"\x07in-addr\x04arpa\0") && labels < 6)

@@ -9,7 +9,8 @@ pub fn rotate_addresses(response: &mut [u8], offset: impl FnOnce() -> usize) {
     }
 }
 
-/// The start, size and number of the first address records that differ only in their data.
+/// Finds the first run of address records that differ only in their RDATA. Returns its offset, the size of
+/// one record, and the number of records.
 fn find_addresses(response: &[u8]) -> Option<(usize, usize, usize)> {
     let answers = usize::from(u16_at(response, 6).filter(|count| *count > 1)?);
     let (_, mut start) = message::question(response)?;

@@ -13,11 +13,11 @@ impl Rtype {
     pub const A: Self = Self(1);
     /// Name server.
     pub const NS: Self = Self(2);
-    /// Alias.
+    /// Canonical name.
     pub const CNAME: Self = Self(5);
     /// Start of a zone of authority.
     pub const SOA: Self = Self(6);
-    /// Name of an address.
+    /// Pointer from a reverse name to a host name.
     pub const PTR: Self = Self(12);
     /// Mail exchanger.
     pub const MX: Self = Self(15);
@@ -31,23 +31,23 @@ impl Rtype {
     pub const DNAME: Self = Self(39);
     /// EDNS pseudo-record.
     pub const OPT: Self = Self(41);
-    /// Delegation signer: the one type whose owner belongs to the parent's side of a zone cut.
+    /// Delegation signer. It is the only type that the parent zone answers at a zone cut.
     pub const DS: Self = Self(43);
     /// Signature (RFC 4034).
     pub const RRSIG: Self = Self(46);
-    /// Next name and the types at this one (RFC 4034).
+    /// The next name in the zone, and the types at this name (RFC 4034).
     pub const NSEC: Self = Self(47);
     /// Public key of a zone (RFC 4034).
     pub const DNSKEY: Self = Self(48);
-    /// Next hashed name and the types at this one (RFC 5155).
+    /// The next hashed name in the zone, and the types at this name (RFC 5155).
     pub const NSEC3: Self = Self(50);
-    /// How the zone's names are hashed (RFC 5155).
+    /// The zone's NSEC3 hash parameters (RFC 5155).
     pub const NSEC3PARAM: Self = Self(51);
-    /// DS that the parent shall have (RFC 7344).
+    /// The DS record that the parent zone should publish (RFC 7344).
     pub const CDS: Self = Self(59);
-    /// Key that the parent shall make a DS of (RFC 7344).
+    /// The key from which the parent zone should derive a DS record (RFC 7344).
     pub const CDNSKEY: Self = Self(60);
-    /// In an NSEC: there is no such name (RFC 9824).
+    /// In an NSEC type bitmap: the name does not exist (RFC 9824).
     pub const NXNAME: Self = Self(128);
     /// Incremental transfer.
     pub const IXFR: Self = Self(251);
@@ -59,17 +59,18 @@ impl Rtype {
     pub const SVCB: Self = Self(64);
     /// Service binding for HTTPS (RFC 9460).
     pub const HTTPS: Self = Self(65);
-    /// Addresses of another name (PowerDNS's number for it, of those for private use).
+    /// Resolves to the addresses of another name. This is PowerDNS's type code, from the private-use range.
     pub const ALIAS: Self = Self(65_401);
 
-    /// Types 128..=255 but the ones above and type 0 ask for something other than records (RFC 6895, 3.1).
+    /// Whether this is a query or meta type, which cannot be stored in a zone: OPT and 128..=255 (RFC 6895,
+    /// 3.1).
     #[must_use]
     pub fn is_meta(self) -> bool {
         matches!(self.0, 128..=255) || self == Self::OPT
     }
 }
 
-/// All records of one type at one name: they share one time to live (RFC 2181, 5.2).
+/// All records of one type at one name. They share one TTL (RFC 2181, 5.2).
 #[derive(Clone, PartialEq, Eq)]
 pub struct RrSet {
     rtype: Rtype,
@@ -77,34 +78,31 @@ pub struct RrSet {
     rdatas: Vec<Box<[u8]>>,
 }
 
-/// Why records do not make a record set.
+/// The reason why records do not form a valid record set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RrSetError {
-    /// No record at all.
     #[error("a record set needs at least one record")]
     Empty,
-    /// More than one CNAME, or DNAME, or ALIAS, or SOA.
+    /// More than one record of type CNAME, DNAME, ALIAS or SOA.
     #[error("a name can have only one record of this type")]
     Single,
-    /// A type that only asks (ANY, AXFR) or that only makes sense in a message (OPT, TSIG).
+    /// A query type (ANY, AXFR) or a type that exists only in messages (OPT, TSIG).
     #[error("records of this type cannot be stored")]
     Type,
     /// Time to live above 2^31 - 1 seconds (RFC 2181, 8).
     #[error("a TTL must not exceed 2147483647 seconds")]
     Ttl,
-    /// The data is not what the type demands.
+    /// The RDATA is malformed for its type.
     #[error("the data is invalid for its record type")]
     Data,
-    /// More data than fits one reply.
+    /// The set does not fit into one reply.
     #[error("a record set must not exceed 60000 bytes")]
     Large,
 }
 
 impl RrSet {
-    /// Makes a record set, sorted by bytes. Of records that are the [`same_record`], the first is kept.
-    ///
-    /// # Errors
-    /// [`RrSetError`].
+    /// Creates a validated record set, sorted by RDATA bytes. Of duplicates (see [`same_record`]), the first
+    /// is kept.
     pub fn new(rtype: Rtype, ttl_s: u32, mut rdatas: Vec<Box<[u8]>>) -> Result<Self, RrSetError> {
         if rtype.is_meta() || rtype.0 == 0 {
             return Err(RrSetError::Type);
@@ -126,14 +124,13 @@ impl RrSet {
         if !rdatas.iter().all(|rdata| well_formed(rtype, rdata)) {
             return Err(RrSetError::Data);
         }
-        // A record costs 12 bytes beside its data: pointer, type, class, time to live, length.
+        // Each record takes 12 bytes besides its RDATA: name pointer, type, class, TTL and length.
         if rdatas.iter().map(|rdata| rdata.len() + 12).sum::<usize>() > MAX_RRSET_BYTES {
             return Err(RrSetError::Large);
         }
         Ok(Self { rtype, ttl_s, rdatas })
     }
 
-    /// The type.
     #[must_use]
     pub fn rtype(&self) -> Rtype {
         self.rtype
@@ -145,7 +142,7 @@ impl RrSet {
         self.ttl_s
     }
 
-    /// The data of each record, at least one, sorted, without duplicates.
+    /// The RDATA of each record: not empty, sorted, and without duplicates.
     #[must_use]
     pub fn rdatas(&self) -> &[Box<[u8]>] {
         &self.rdatas
@@ -168,13 +165,14 @@ impl RrSet {
 /// exactly (RFC 2136, 1.1.1 and 1.1.2; RFC 4343, 3).
 #[must_use]
 pub fn same_record(rtype: Rtype, a: &[u8], b: &[u8]) -> bool {
-    // The first comparison only saves the copies.
+    // The first comparison is a fast path that avoids allocating the keys.
     a.eq_ignore_ascii_case(b) && comparison_key(rtype, a) == comparison_key(rtype, b)
 }
 
-/// The data with its domain names in lower case.
+/// Returns the RDATA with its domain names in lower case.
 pub(crate) fn comparison_key(rtype: Rtype, rdata: &[u8]) -> Vec<u8> {
-    // DNSSEC's canonical form covers a closed list of types. These newer ones have their name where an older one has it.
+    // DNSSEC's canonical form covers a fixed list of types. These newer types have their name at the same
+    // offset as an older type.
     let layout = match rtype {
         Rtype::ALIAS => Rtype::CNAME,
         Rtype::SVCB | Rtype::HTTPS => Rtype::MX,
@@ -189,8 +187,8 @@ impl fmt::Debug for RrSet {
     }
 }
 
-/// Where names stand in the data of the types whose names may be compressed (RFC 3597, 4): bytes before
-/// the first name, and number of names.
+/// For types whose RDATA names may be compressed (RFC 3597, 4), returns the offset of the first name and the
+/// number of names.
 pub(crate) fn compressible_names(rtype: Rtype) -> Option<(usize, usize)> {
     match rtype {
         Rtype::NS | Rtype::CNAME | Rtype::PTR => Some((0, 1)),
@@ -200,7 +198,7 @@ pub(crate) fn compressible_names(rtype: Rtype) -> Option<(usize, usize)> {
     }
 }
 
-/// The name in a record's data whose addresses belong in the additional section.
+/// Returns the name in a record's RDATA whose addresses belong in the additional section.
 pub(crate) fn target(rtype: Rtype, rdata: &[u8]) -> Option<&[u8]> {
     match rtype {
         Rtype::NS => Some(rdata),
@@ -210,7 +208,7 @@ pub(crate) fn target(rtype: Rtype, rdata: &[u8]) -> Option<&[u8]> {
     }
 }
 
-/// Whether data has its type's form, for the types that the serving path looks into.
+/// Validates the RDATA of the types that the serving path parses. Other types are only checked for length.
 fn well_formed(rtype: Rtype, rdata: &[u8]) -> bool {
     let name_fills = |wire: &[u8]| name::wire_len(wire) == Some(wire.len());
     match rtype {
@@ -270,7 +268,7 @@ mod tests {
         );
     }
 
-    /// The numbers of each pair differ as an upper-case letter does from its lower case.
+    /// Where a pair differs in a numeric field, the two bytes are an ASCII letter in upper and lower case.
     #[test]
     fn only_names_compare_without_case() {
         let table: [(u16, &[u8], &[u8], bool); 16] = [

@@ -1,45 +1,47 @@
-//! Response-rate limiting: how much is sent to addresses that nobody has proven to be asking.
+//! Response rate limiting (RRL), which limits reflection attacks with spoofed source addresses.
 //!
-//! Someone who forges the address of a victim makes us send to it. So replies to one network (a /24, a /56 of IPv6) are
-//! counted by kind, and above a rate they are dropped; every `slip`-th goes out cut to its question with TC instead,
-//! so that an honest client comes over TCP, where an address cannot be forged. Clients with a cookie are not counted.
+//! Replies are counted by client network (an IPv4 /24 or IPv6 /56) and by kind. Above the rate they are
+//! dropped, except that every `slip`-th is sent with only the question and the TC flag. A legitimate client
+//! then retries over TCP, where the address cannot be spoofed. Clients with a valid cookie are not counted.
 //!
-//! The table has a fixed size: who hashes to the same place shares a budget, which only ever limits more.
+//! The table has a fixed size. Networks that hash to the same bucket share a budget, so a collision can only
+//! make the limit stricter.
 
 use std::net::IpAddr;
 
-/// Places in one table.
+/// Number of token buckets in one table.
 const PLACES: usize = 1 << 16;
-/// Bursts: this many seconds' worth may come at once.
+/// A full bucket holds this many seconds' worth of replies.
 const BURST_S: u32 = 2;
+/// Tokens are thousandths of a reply, so a bucket gains `per_second` tokens each millisecond.
 const MILLI: u32 = 1000;
 
-/// How replies are limited.
+/// The rate limit configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Replies a second to one network for one kind of reply.
+    /// Replies per second, per client network and kind of reply.
     pub per_second: u32,
-    /// Every how manieth reply above that goes out cut short rather than not at all; 0: none.
+    /// One in this many rate-limited replies is sent truncated instead of being dropped. With 0, all are
+    /// dropped.
     pub slip: u32,
 }
 
-/// What a reply says, as far as it is counted apart.
+/// The class of a reply. Each class has its own budget.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// An answer, whatever the name: a wildcard answers to any.
+    /// An answer. Answers are not counted per name, because a wildcard matches any name.
     Answer,
-    /// A name that does not exist.
+    /// The name does not exist.
     Missing,
-    /// An error.
     Error,
 }
 
 /// What to do with a reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Send it.
+    /// Send the reply.
     Send,
-    /// Send its question only, with TC.
+    /// Send only the question, with the TC flag.
     Slip,
     /// Send nothing.
     Drop,
@@ -47,14 +49,15 @@ pub enum Verdict {
 
 #[derive(Clone, Copy, Default)]
 struct Place {
-    /// When it was last filled, in milliseconds.
+    /// The time of the last refill.
     at_ms: u32,
-    /// Thousandths of a reply that may still go.
+    /// Available tokens.
     left: u32,
+    /// Number of replies that exceeded the limit. It selects those that slip.
     over: u32,
 }
 
-/// The counts of some client networks.
+/// A fixed-size table of token buckets.
 pub struct Limiter {
     limits: Limits,
     places: Vec<Place>,
@@ -70,7 +73,8 @@ impl std::fmt::Debug for Limiter {
 }
 
 impl Limiter {
-    /// An empty table. `key` is random, so that nobody can choose who shares a place.
+    /// Creates a table with full buckets. `key` must be random, so that an attacker cannot choose which
+    /// networks share a bucket.
     #[must_use]
     pub fn new(limits: Limits, key: u64) -> Self {
         let full = Place {
@@ -88,7 +92,7 @@ impl Limiter {
         limits.per_second.saturating_mul(BURST_S).saturating_mul(MILLI)
     }
 
-    /// Counts a reply. `now_ms` may wrap.
+    /// Counts a reply and decides whether to send it. `now_ms` may wrap around.
     pub fn count(&mut self, client: IpAddr, kind: Kind, now_ms: u32) -> Verdict {
         let network = match client {
             IpAddr::V4(v4) => u64::from(v4.to_bits() >> 8),
@@ -124,7 +128,7 @@ impl Limiter {
     }
 }
 
-/// A finaliser of 64 bits (SplitMix64).
+/// The 64-bit finalizer of SplitMix64.
 const fn mix(mut value: u64) -> u64 {
     value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -143,6 +147,7 @@ mod tests {
         Limiter::new(limits, 7)
     }
 
+    /// Submits `replies` replies and returns how many were sent, slipped and dropped.
     fn sent(limiter: &mut Limiter, client: &str, kind: Kind, now_ms: u32, replies: usize) -> [usize; 3] {
         let mut counts = [0; 3];
         for _ in 0..replies {
@@ -160,7 +165,7 @@ mod tests {
         let mut limiter = limiter();
         let counts = sent(&mut limiter, "192.0.2.1", Kind::Missing, u32::MAX, 100);
         assert_eq!(counts, [20, 40, 40]);
-        // The same network, another address: the same budget. The clock wraps.
+        // Another address in the same network shares the budget. The clock has wrapped around.
         assert_eq!(
             sent(&mut limiter, "192.0.2.200", Kind::Missing, 499, 100),
             [5, 47, 48]

@@ -1,4 +1,4 @@
-//! The records of a secondary zone: its tree, and its last changes for onward IXFR.
+//! The records of a secondary zone: its tree, and its recent changes for serving IXFR to other secondaries.
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -18,12 +18,13 @@ use crate::{
     wire::u32_at,
 };
 
-/// Transfers whose changes are kept.
+/// Maximum number of transfers whose changes are retained.
 const MAX_DELTAS: usize = 256;
-/// They may take this much more memory than the zone itself.
+/// The retained changes may use as much memory as the zone itself, plus this many bytes.
 const DELTA_BYTES: usize = 16 << 10;
 
-/// What one transfer changed. The primary's serials in between were never seen, so an IXFR can start only at `from`.
+/// The changes of one transfer. The primary's intermediate serials are unknown here, so an IXFR can start
+/// only at `from`.
 #[derive(Clone, Debug)]
 struct Delta {
     from: u32,
@@ -40,13 +41,14 @@ pub struct SecondaryTree {
 }
 
 impl SecondaryTree {
-    /// A zone that has not been transferred, or has expired. Its queries are refused, not answered from a zone above it.
+    /// Creates a zone that has not been transferred or has expired. Queries for it are refused, not answered
+    /// from a parent zone.
     #[must_use]
     pub fn empty(apex: &DnsName) -> Self {
         Self::new(apex, Snapshot::small(), None, None, VecDeque::new())
     }
 
-    /// A zone as it was saved.
+    /// Restores a zone from its saved rows.
     #[must_use]
     pub fn load(apex: &DnsName, saved: &CopyRows) -> Self {
         let mut tree = Snapshot::small();
@@ -78,7 +80,7 @@ impl SecondaryTree {
         }
     }
 
-    /// The zone after a transfer that was compared with this version.
+    /// Returns the next version of the zone. `transfer` must have been computed against this version.
     #[must_use]
     pub fn apply(&self, transfer: &ZoneCopy) -> Self {
         let apex = &self.served.apex;
@@ -109,7 +111,8 @@ impl SecondaryTree {
         Self::new(apex, tree, chain, Some(transfer.soa.clone()), deltas)
     }
 
-    /// `None`: the change is too large, the serial has not risen, or more of the SOA has changed, which a step cannot express.
+    /// Returns the changes of a transfer. Returns `None` if there are too many, if the serial has not
+    /// increased, or if other SOA fields changed, which a journal step cannot express.
     fn delta(&self, transfer: &ZoneCopy, after: &Snapshot) -> Option<Delta> {
         let from = self.serial()?;
         let to = serial::of_soa(&transfer.soa)?;
@@ -128,6 +131,7 @@ impl SecondaryTree {
         }
         let mut bytes = size_of::<Step>();
         for rr in step.removed.iter_mut().chain(&mut step.added) {
+            // Restore the RRSIG's own TTL from the Original TTL field of its RDATA.
             if rr.rtype == Rtype::RRSIG {
                 rr.ttl_s = u32_at(&rr.rdata, 4)?;
             }
@@ -140,31 +144,30 @@ impl SecondaryTree {
         })
     }
 
-    /// The zone as queries find it.
+    /// Returns the zone in the form that queries use.
     #[must_use]
     pub fn served(&self) -> &Arc<Primary> {
         &self.served
     }
 
-    /// Its records.
     #[must_use]
     pub fn tree(&self) -> &Snapshot {
         &self.served.tree
     }
 
-    /// `None`: the zone is [empty](Self::empty).
+    /// Returns `None` if the zone is [empty](Self::empty).
     #[must_use]
     pub fn soa(&self) -> Option<&RrSet> {
         self.soa.as_ref()
     }
 
-    /// `None`: the zone is [empty](Self::empty).
+    /// Returns `None` if the zone is [empty](Self::empty).
     #[must_use]
     pub fn serial(&self) -> Option<u32> {
         self.soa().map(|_| self.tree().serial())
     }
 
-    /// The changes since a serial, if they are known.
+    /// Returns the changes since `serial`, if they are retained.
     #[must_use]
     pub fn steps_since(&self, serial: u32) -> Option<Vec<Arc<Step>>> {
         let first = self.deltas.iter().rposition(|delta| delta.from == serial)?;
@@ -177,7 +180,8 @@ impl SecondaryTree {
     }
 }
 
-/// A name's sets without the SOA. All its signatures are one set, whose TTL means nothing: each has its own in its data.
+/// Returns a name's sets for comparison, without the SOA. The TTL of the RRSIG set is zeroed: all of a name's
+/// signatures are stored as one set, and each has its own TTL in its RDATA.
 fn comparable(tree: &Snapshot, name: &DnsName) -> Vec<RrSet> {
     let normalize = |set: RrSet| match set.rtype() {
         Rtype::SOA => None,

@@ -1,18 +1,19 @@
-//! Zone serial numbers: 32 bits that wrap (RFC 1982).
+//! Zone serial numbers, which are 32 bits wide and wrap around (RFC 1982).
 
 use std::cmp::Ordering;
 
 use crate::rr::{RrSet, Rtype};
 
-/// The serial of a Chainfire revision: its low 32 bits. Revisions rise by small steps, so serials taken
-/// from successive ones rise in RFC 1982's sense.
+/// Returns the serial for a Chainfire revision: its low 32 bits. Revisions increase in small steps, so
+/// successive serials increase in the sense of RFC 1982.
 #[must_use]
 pub fn from_revision(revision: u64) -> u32 {
     let [.., a, b, c, d] = revision.to_be_bytes();
     u32::from_be_bytes([a, b, c, d])
 }
 
-/// RFC 1982 section 3.2's comparison; `None` where the RFC leaves it undefined (exactly 2^31 apart).
+/// Compares serials as in RFC 1982, section 3.2. Returns `None` where the order is undefined (exactly 2^31
+/// apart).
 #[must_use]
 pub fn compare(a: u32, b: u32) -> Option<Ordering> {
     const HALF: u32 = 1 << 31;
@@ -30,26 +31,26 @@ pub fn is_newer(a: u32, b: u32) -> bool {
     compare(a, b) == Some(Ordering::Greater)
 }
 
-/// Whether a zone may go from serial `current` to `wanted`. A new zone has serial 1 and takes any higher one, also one that is
-/// too far ahead for RFC 1982.
+/// Whether a zone's serial may change from `current` to `wanted`. A new zone has serial 1 and accepts any
+/// higher one, even one that is too far ahead for RFC 1982.
 #[must_use]
 pub fn may_follow(wanted: u32, current: u32) -> bool {
     is_newer(wanted, current) || (current == 1 && wanted > 1)
 }
 
-/// The serial in the data of an SOA, which ends in five numbers.
+/// Returns the serial in SOA RDATA: the first of the five 32-bit numbers at its end.
 pub(crate) fn in_rdata(rdata: &[u8]) -> Option<u32> {
     let numbers: &[u8; 20] = rdata.last_chunk()?;
     numbers.first_chunk().map(|serial| u32::from_be_bytes(*serial))
 }
 
-/// The serial of an SOA.
+/// Returns the serial of an SOA set, or `None` for a set of another type.
 #[must_use]
 pub fn of_soa(soa: &RrSet) -> Option<u32> {
     in_rdata(soa.rdatas().first().filter(|_| soa.rtype() == Rtype::SOA)?)
 }
 
-/// An SOA with another serial. A set of another type is returned unchanged.
+/// Returns the SOA with its serial replaced. A set of another type is returned unchanged.
 #[must_use]
 pub fn with_serial(soa: &RrSet, serial: u32) -> RrSet {
     let changed = || {

@@ -1,23 +1,24 @@
-//! A part of the names: their rows in one arena, found by open addressing.
+//! One shard of the name tree: an arena of rows, indexed by an open-addressing hash table.
 //!
 //! ```text
-//!   slots: [hash's low half | where] ...   power of two, linear probing, at most 3/4 full
-//!   arena: row row (dead row) row ...      see `node`; rewritten once a third of it is dead
+//!   slots: [low half of hash | row offset] ...   power of two, linear probing, at most 3/4 full
+//!   arena: row row (dead row) row ...            see `node`; compacted once a third of it is dead
 //! ```
-//! About 15 bytes per name beside its row. Cloning a shard is two copies of memory, which is what makes an
-//! edit of a published snapshot cheap: some fifty kilobytes at a million names.
+//! The overhead is about 15 bytes per name. Cloning a shard takes two memory copies, about 50 KB in a tree of
+//! a million names, which makes it cheap to edit a published snapshot.
 
 use crate::{node, node::Node, rr::RrSet};
 
-/// Smallest table.
+/// Initial size of the hash table.
 const FIRST_SLOTS: usize = 8;
-/// Dead bytes that are not worth a rewrite.
+/// The arena is not compacted until it has this many dead bytes.
 const DEAD_ALLOWED: usize = 4096;
 
 #[derive(Clone, Copy, Default)]
 struct Slot {
+    /// The low 32 bits of the name's hash.
     tag: u32,
-    /// One more than the row's place; 0: free.
+    /// The row's offset in the arena plus one. 0 marks an empty slot.
     place: u32,
 }
 
@@ -26,12 +27,13 @@ pub(crate) struct Shard {
     arena: Vec<u8>,
     slots: Vec<Slot>,
     names: usize,
+    /// Total size of the replaced and removed rows that are still in the arena.
     dead: usize,
 }
 
 impl Clone for Shard {
     fn clone(&self) -> Self {
-        // An edit follows, and a full vector would double for it.
+        // A clone is about to be edited. Leave spare capacity, or that edit would double the vector.
         let mut arena = Vec::with_capacity(self.arena.len() + self.arena.len() / 16 + 256);
         arena.extend_from_slice(&self.arena);
         Self {
@@ -52,17 +54,17 @@ impl Shard {
         self.node(*self.slots.get(self.position(tag, name)?)?)
     }
 
-    /// The slots from a tag's first choice on.
+    /// Returns the slots from a tag's home slot to the end of the table.
     fn slots_from(&self, tag: u32) -> &[Slot] {
         &self.slots[index(tag) & self.slots.len().saturating_sub(1)..]
     }
 
-    /// Loads a tag's slot into the cache.
+    /// Prefetches a tag's home slot into the CPU cache.
     pub(crate) fn touch_slot(&self, tag: u32) -> u32 {
         self.slots_from(tag).first().map_or(0, |slot| slot.place)
     }
 
-    /// Loads the first two cache lines of a tag's row.
+    /// Prefetches the first two cache lines of a tag's row.
     pub(crate) fn touch_row(&self, tag: u32) -> u8 {
         let mut taken = self.slots_from(tag).iter().take_while(|slot| slot.place != 0);
         taken.find(|slot| slot.tag == tag).map_or(0, |slot| {
@@ -81,12 +83,12 @@ impl Shard {
         self.arena.get(place..).map(Node::at)
     }
 
-    /// All that stands here.
+    /// Iterates over all nodes in the shard.
     pub(crate) fn nodes(&self) -> impl Iterator<Item = Node<'_>> {
         self.slots.iter().filter_map(|slot| self.node(*slot))
     }
 
-    /// What stands in a slot; `None`: there is no such slot.
+    /// Returns the node in a slot, if any. The outer `None` means that the index is out of range.
     pub(crate) fn slot(&self, at: usize) -> Option<Option<Node<'_>>> {
         self.slots.get(at).map(|slot| self.node(*slot))
     }
@@ -94,7 +96,7 @@ impl Shard {
     fn position(&self, tag: u32, name: &[u8]) -> Option<usize> {
         let mask = self.slots.len().checked_sub(1)?;
         let mut at = index(tag) & mask;
-        // Ends at a free slot: a quarter of them is free.
+        // The loop ends at an empty slot; at least a quarter of the slots are empty.
         loop {
             let slot = *self.slots.get(at)?;
             let node = self.node(slot)?;
@@ -105,7 +107,7 @@ impl Shard {
         }
     }
 
-    /// Stores a row under its name; `None`: it does not fit any more. Else whether the name is new.
+    /// Stores a name's row and returns whether the name is new, or `None` if the row does not fit.
     pub(crate) fn store(&mut self, tag: u32, name: &[u8], children: u32, sets: &[RrSet]) -> Option<bool> {
         let place = self.next_place(node::size(name, sets))?;
         if !node::write(&mut self.arena, name, children, sets) {
@@ -114,7 +116,7 @@ impl Shard {
         self.enter(tag, name, place)
     }
 
-    /// Stores the row of another tree, with another number of children.
+    /// Like [`Self::store`], for a row copied from another tree. Its child count is replaced.
     pub(crate) fn store_row(&mut self, tag: u32, row: Node<'_>, children: u32) -> Option<bool> {
         let place = self.next_place(row.len())?;
         let at = self.arena.len();
@@ -127,16 +129,16 @@ impl Shard {
         self.arena.reserve_exact(bytes);
     }
 
-    /// Where a row of this size will stand.
+    /// Reserves space for a row of `size` bytes and returns the slot value that will refer to it.
     fn next_place(&mut self, size: usize) -> Option<u32> {
         if self.arena.capacity() - self.arena.len() < size {
-            // By a quarter: doubling would leave a third of all memory unused.
+            // Grow by a quarter, because doubling would leave a third of the memory unused on average.
             self.arena.reserve_exact(size.max(self.arena.len() / 4 + 64));
         }
         u32::try_from(self.arena.len() + 1).ok()
     }
 
-    /// Makes a row that was just written the one of its name.
+    /// Points a name's slot at a newly written row. Returns whether the name is new.
     fn enter(&mut self, tag: u32, name: &[u8], place: u32) -> Option<bool> {
         let slot = Slot { tag, place };
         if let Some(at) = self.position(tag, name) {
@@ -153,15 +155,15 @@ impl Shard {
     }
 
     pub(crate) fn set_children(&mut self, tag: u32, name: &[u8], children: u32) {
-        let place = self.position(tag, name).and_then(|at| self.slots.get(at));
-        if let Some(place) = place.and_then(|slot| slot.place.checked_sub(1))
-            && let Some(row) = self.arena.get_mut(index(place)..)
+        let slot = self.position(tag, name).and_then(|at| self.slots.get(at));
+        if let Some(offset) = slot.and_then(|slot| slot.place.checked_sub(1))
+            && let Some(row) = self.arena.get_mut(index(offset)..)
         {
             node::set_children(row, children);
         }
     }
 
-    /// Removes a name; whether it was there.
+    /// Removes a name and returns whether it existed.
     pub(crate) fn remove(&mut self, tag: u32, name: &[u8]) -> bool {
         let Some(at) = self.position(tag, name) else {
             return false;
@@ -178,7 +180,8 @@ impl Shard {
         self.dead += self.node(slot).map_or(0, Node::len);
     }
 
-    /// Empties a slot and closes the gap: what probing had pushed behind it moves up.
+    /// Empties a slot with backward-shift deletion: later entries of the probe sequence move up to close the
+    /// gap.
     fn free(&mut self, mut hole: usize) {
         self.bury(hole);
         let mask = self.slots.len() - 1;
@@ -206,6 +209,7 @@ impl Shard {
         }
     }
 
+    /// Inserts `slot` at the first empty position of its probe sequence.
     fn seat(&mut self, slot: Slot) {
         let mask = self.slots.len() - 1;
         let mut at = index(slot.tag) & mask;
@@ -223,7 +227,7 @@ impl Shard {
         }
     }
 
-    /// Rewrites the arena when a third of it is dead.
+    /// Compacts the arena if at least a third of it is dead.
     pub(crate) fn bury_done(&mut self) {
         if self.dead < DEAD_ALLOWED || self.dead * 3 < self.arena.len() {
             return;
@@ -232,7 +236,7 @@ impl Shard {
         for slot in self.slots.iter_mut().filter(|slot| slot.place != 0) {
             let row = self.arena.get(index(slot.place - 1)..).unwrap_or(&[]);
             let row = row.get(..Node::at(row).len()).unwrap_or(&[]);
-            // The new arena is smaller than the old one, whose places fitted.
+            // Cannot overflow: the new arena is smaller than the old one, whose offsets fit.
             slot.place = u32::try_from(arena.len() + 1).unwrap_or(u32::MAX);
             arena.extend_from_slice(row);
         }
@@ -240,7 +244,7 @@ impl Shard {
         self.dead = 0;
     }
 
-    /// Bytes held.
+    /// Returns the allocated memory in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.arena.capacity() + self.slots.capacity() * size_of::<Slot>()
     }
@@ -252,7 +256,7 @@ mod tests {
     use crate::rr::Rtype;
     use std::collections::BTreeMap;
 
-    /// Against a map, with tags that collide and cluster at the end of the table.
+    /// The tags collide and cluster at the end of the table, so that probing wraps around.
     #[test]
     fn equal_to_a_map_through_random_edits() {
         let mut shard = Shard::default();

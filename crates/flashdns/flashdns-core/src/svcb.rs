@@ -1,13 +1,13 @@
 //! The parameters of SVCB and HTTPS records (RFC 9460): `alpn=h2,h3 port=8443 key667="text"`.
 //!
-//! A value that holds a list is read twice: once as a string of a zone file, once for the commas (RFC 9460,
-//! appendix A.1). On the wire keys ascend and stand once; text may give them in any order.
+//! A list value is unescaped twice: as a zone file string, and then for its commas (RFC 9460, appendix A.1).
+//! In wire format the keys are unique and ascending; the text may have them in any order.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use crate::form::{Token, base64, quoted, unbase64};
 
-/// Keys with a name, by number (RFC 9460, 14.3.2; RFC 9461; RFC 9540).
+/// Key names, indexed by key number (RFC 9460, 14.3.2; RFC 9461; RFC 9540).
 const KEYS: [&str; 9] = [
     "mandatory",
     "alpn",
@@ -27,12 +27,12 @@ const V4_HINT: u16 = 4;
 const ECH: u16 = 5;
 const V6_HINT: u16 = 6;
 const OHTTP: u16 = 8;
-/// Read by name, and written as `key9`, which every server knows.
+/// This key is parsed by name but formatted as `key9`, which every server accepts.
 const TLS_GROUPS: (&str, u16) = ("tls-supported-groups", 9);
-/// Reserved: never a key (RFC 9460, 14.3.2).
+/// Reserved as an invalid key (RFC 9460, 14.3.2).
 const INVALID_KEY: u16 = u16::MAX;
 
-/// Reads the parameters. The error is the place of the word that does not fit, and why.
+/// Parses the parameters into wire format. The error has the index of the offending token and a message.
 pub(crate) fn parse(tokens: &[Token<'_>]) -> Result<Vec<u8>, (usize, String)> {
     let mut params: Vec<(u16, Vec<u8>, usize)> = Vec::with_capacity(tokens.len());
     for (at, token) in tokens.iter().enumerate() {
@@ -101,14 +101,14 @@ fn key(name: &str) -> Option<u16> {
 }
 
 fn tls_groups(text: Option<&[u8]>) -> Option<Vec<u8>> {
-    // Each is a number of 16 bits, as a port is.
+    // Each group is a 16-bit number, so the port parser applies.
     let groups = text?
         .split(|byte| *byte == b',')
         .map(|group| value(PORT, Some(group)));
     Some(groups.collect::<Option<Vec<_>>>()?.concat())
 }
 
-/// Shown data with `key8` for `ohttp`, which BIND 9.18 does not know.
+/// Replaces `ohttp` with `key8` in formatted RDATA, because BIND 9.18 does not know that name.
 pub(crate) fn portable(data: &str) -> String {
     let words = crate::text::tokens(data).unwrap_or_default();
     let word = |word: &Token<'_>| match word.raw {
@@ -136,14 +136,14 @@ fn hint(key: u16) -> &'static str {
     }
 }
 
-/// The value of a key in wire form.
+/// Parses the value of `key` into wire format.
 fn value(key: u16, text: Option<&[u8]>) -> Option<Vec<u8>> {
     if matches!(key, NO_DEFAULT_ALPN | OHTTP) {
         return text.is_none_or(<[u8]>::is_empty).then(Vec::new);
     }
     let named = usize::from(key) < KEYS.len();
     let Some(text) = text else {
-        // A key by number may stand alone: its value is empty.
+        // A key without a name may omit its value, which is then empty.
         return (!named).then(Vec::new);
     };
     let plain = || std::str::from_utf8(text).ok();
@@ -187,7 +187,7 @@ fn value(key: u16, text: Option<&[u8]>) -> Option<Vec<u8>> {
     Some(wire)
 }
 
-/// The items between commas; `\` keeps the character behind it from counting.
+/// Splits a list at commas. `\` escapes the next character.
 fn items(text: &[u8]) -> Option<Vec<Vec<u8>>> {
     let mut items = vec![Vec::new()];
     let mut bytes = text.iter();
@@ -207,7 +207,7 @@ fn keys_of(value: &[u8]) -> impl Iterator<Item = u16> {
         .filter_map(|pair| Some(u16::from_be_bytes(pair.try_into().ok()?)))
 }
 
-/// The text of the parameters; `None` when they have no text that reads back as the same.
+/// Formats the parameters. Returns `None` if no text would parse back to the same bytes.
 pub(crate) fn show(mut wire: &[u8]) -> Option<Vec<String>> {
     let mut shown = Vec::new();
     let mut last: Option<u16> = None;

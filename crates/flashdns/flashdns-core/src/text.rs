@@ -1,10 +1,12 @@
 //! Presentation format of record types and data (RFC 1035 section 5, RFC 3597).
 //!
-//! Data comes in through an API from whoever may edit a zone, so this parser is small, has no directives,
-//! comments or brackets, and is fuzzed against an independent one. (The `domain` crate's zone-file parser
-//! indexes out of bounds on `TXT ( a`, which in a process that aborts on panic is a remote kill; it serves
-//! the tests as a second opinion instead.) What the data of each type looks like stands in `form`; a type
-//! without a form is written in RFC 3597's `\# LENGTH HEX`, which every type also accepts.
+//! The input comes through the API from anyone who may edit a zone. This parser is therefore small, has no
+//! directives, comments or parentheses, and is fuzzed against the `domain` crate's parser. That parser is
+//! used only in tests, because it indexes out of bounds on `TXT ( a`, which would let a client crash a
+//! process that aborts on panic.
+//!
+//! The fields of each type are defined in [`form`]. Other types use the generic `\# LENGTH HEX` format of RFC
+//! 3597, which every type also accepts.
 
 use crate::{
     form::{self, Names, Token},
@@ -107,7 +109,7 @@ const MNEMONICS: &[(u16, &str)] = &[
     (65_401, "ALIAS"),
 ];
 
-/// Why a text is not a record.
+/// An error in the text of a record type or its RDATA.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TextError {
     /// Neither a known type nor `TYPEnnn`.
@@ -116,22 +118,18 @@ pub enum TextError {
     /// Longer than [`MAX_RDATA_TEXT`] bytes.
     #[error("the data is longer than {MAX_RDATA_TEXT} bytes")]
     Long,
-    /// Not this type's data.
+    /// The text is not valid RDATA for the type.
     #[error("`{data}` is not the data of a record of type `{rtype}`: {reason}")]
     Data {
-        /// The type.
         rtype: String,
-        /// The data as it was given, shortened.
+        /// The input, truncated to 80 characters.
         data: String,
-        /// What is wrong, and what the type's data looks like.
+        /// The error and a hint about the type's syntax.
         reason: String,
     },
 }
 
-/// Reads a type such as `A`, `aaaa` or `TYPE65280`.
-///
-/// # Errors
-/// [`TextError::Type`].
+/// Parses a type such as `A`, `aaaa` or `TYPE65280`.
 pub fn parse_type(text: &str) -> Result<Rtype, TextError> {
     let upper = text.to_ascii_uppercase();
     let known = MNEMONICS
@@ -145,17 +143,14 @@ pub fn parse_type(text: &str) -> Result<Rtype, TextError> {
         .ok_or_else(|| TextError::Type(text.chars().take(32).collect()))
 }
 
-/// The type's mnemonic, or `TYPE` and its number.
+/// Returns the type's mnemonic, or `TYPE` followed by its number.
 #[must_use]
 pub fn show_type(rtype: Rtype) -> String {
     let known = MNEMONICS.iter().find(|(number, _)| *number == rtype.0);
     known.map_or_else(|| format!("TYPE{}", rtype.0), |(_, name)| (*name).to_owned())
 }
 
-/// Reads one record's data into wire form. Names in it are absolute with or without their last dot.
-///
-/// # Errors
-/// [`TextError`].
+/// Parses one record's RDATA into wire form. Names are absolute, with or without a trailing dot.
 pub fn parse_rdata(rtype: Rtype, data: &str) -> Result<Box<[u8]>, TextError> {
     parse_with(rtype, data, Names::Absolute)
 }
@@ -177,11 +172,9 @@ pub(crate) fn parse_with(rtype: Rtype, data: &str, names: Names<'_>) -> Result<B
     Ok(wire.into())
 }
 
-/// Reads data that must be spelled as [`show_rdata`] spells it, apart from case and escapes: names end in a dot, and strings
-/// are quoted. PowerDNS's API demands this, because `www` or `v=spf1 -all` would otherwise be misread. Names keep their case.
-///
-/// # Errors
-/// [`TextError`].
+/// Parses RDATA that must be written as [`show_rdata`] formats it, apart from case and escapes: names end in
+/// a dot, and strings are quoted. PowerDNS's API requires this, because `www` or `v=spf1 -all` would
+/// otherwise be misread. Names keep their case.
 pub fn parse_canonical_rdata(rtype: Rtype, data: &str) -> Result<Box<[u8]>, TextError> {
     let wire = parse_with(rtype, data, Names::Below(&DnsName::root()))?;
     let shown = show_rdata(rtype, &wire);
@@ -192,9 +185,9 @@ pub fn parse_canonical_rdata(rtype: Rtype, data: &str) -> Result<Box<[u8]>, Text
     };
     let is_canonical = match rtype {
         Rtype::AAAA | form::LOC => true,
-        // Long strings are split.
+        // Long strings are split when they are parsed, so only the quoting is checked.
         Rtype::TXT | form::SPF => given.iter().all(|token| token.is_quoted),
-        // Parameters have several usual spellings.
+        // Parameters have several common spellings, so only the priority and the target are compared.
         Rtype::SVCB | Rtype::HTTPS => given.iter().zip(&expected).take(2).all(same),
         _ => given.len() == expected.len() && given.iter().zip(&expected).all(same),
     };
@@ -237,12 +230,13 @@ pub(crate) fn tokens(data: &str) -> Result<Vec<Token<'_>>, &'static str> {
     Ok(tokens)
 }
 
-/// One token's bytes, the length of what it was written as, and whether it is a pair (see [`Token`]).
+/// Reads one token. Returns its decoded bytes, its length in the input, and whether it is a key with a quoted
+/// value (see [`Token`]).
 fn token(body: &str, quoted: bool) -> Result<(Vec<u8>, usize, bool), &'static str> {
     let text = body.as_bytes();
     let mut bytes = Vec::new();
     let mut at = 0;
-    let before = |at: usize| at.checked_sub(1).and_then(|before| text.get(before)).copied();
+    let before = |at: usize| at.checked_sub(1).and_then(|index| text.get(index)).copied();
     while let Some(&byte) = text.get(at) {
         match byte {
             b'"' if quoted => return Ok((bytes, at, false)),
@@ -275,7 +269,7 @@ fn token(body: &str, quoted: bool) -> Result<(Vec<u8>, usize, bool), &'static st
     }
 }
 
-/// What stands behind a backslash: the byte it means, and how long it is written.
+/// Decodes the escape sequence after a backslash. Returns the byte and the length of the sequence.
 pub(crate) fn escape(text: &[u8]) -> Option<(u8, usize)> {
     match text {
         [a, b, c, ..] if [a, b, c].iter().all(|digit| digit.is_ascii_digit()) => {
@@ -288,7 +282,8 @@ pub(crate) fn escape(text: &[u8]) -> Option<(u8, usize)> {
     }
 }
 
-/// The presentation format of one record's data; `\# LENGTH HEX` where its type has no form here.
+/// Formats one record's RDATA in presentation format. Falls back to `\# LENGTH HEX` if there is no
+/// type-specific format.
 #[must_use]
 pub fn show_rdata(rtype: Rtype, rdata: &[u8]) -> String {
     form::show(rtype, rdata).unwrap_or_else(|| {

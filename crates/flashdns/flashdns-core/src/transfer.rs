@@ -1,9 +1,10 @@
-//! Zones on their way to other servers: whole (AXFR, RFC 5936) or as changes (IXFR, RFC 1995).
+//! Outbound zone transfers: full (AXFR, RFC 5936) and incremental (IXFR, RFC 1995).
 //!
 //! ```text
-//!   query ── asked ──> Asked ── Transfer::start(snapshot, journal's steps) ── next, next, ... ──> messages
+//!   query ──> TransferRequest ── Transfer::start(snapshot, journal steps) ── next, next, ... ──> messages
 //! ```
-//! Nothing here decides who may have a zone. One that is signed here, or has an ALIAS, is sent as `render` makes it.
+//! The caller authorizes the transfer. A zone that this server signs, or that has an ALIAS, is sent as
+//! `render` generates it.
 
 use std::{cmp::Ordering, sync::Arc};
 
@@ -25,19 +26,19 @@ use crate::{
 };
 
 const CLASS_IN: u16 = 1;
-/// Most authority records of a query that are looked at for the SOA of an IXFR.
+/// Maximum number of authority records in an IXFR query, among which its SOA is searched.
 const MAX_AUTHORITY: u16 = 8;
 
-/// A query for a transfer.
+/// A parsed AXFR or IXFR query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Asked {
-    /// The zone.
     pub zone: DnsName,
-    /// The serial that the other side has: it asks for changes only.
+    /// For IXFR, the client's current serial.
     pub from: Option<u32>,
 }
 
-/// Whether a message asks for a transfer, by its type alone: a cheap look before [`asked`].
+/// Whether a message is an AXFR or IXFR query, judging by its header and type. This is a cheap check to run
+/// before [`asked`].
 #[must_use]
 pub fn may_ask(query: &[u8]) -> bool {
     let question = query.get(HEADER..).unwrap_or(&[]);
@@ -46,7 +47,7 @@ pub fn may_ask(query: &[u8]) -> bool {
         && message::header(query).is_some_and(|(_, flags)| !flags.is_response() && flags.opcode() == 0)
 }
 
-/// Reads a query for a transfer; `None`: it is another query. The error is the response code.
+/// Parses a transfer query. Returns `None` for other messages. The error is the response code to send.
 #[must_use]
 pub fn asked(query: &[u8]) -> Option<Result<Asked, u16>> {
     let (_, flags) = message::header(query)?;
@@ -54,7 +55,7 @@ pub fn asked(query: &[u8]) -> Option<Result<Asked, u16>> {
         return None;
     }
     let mut reader = Reader::new(query);
-    if reader.count(0) != 1 {
+    if reader.question_count() != 1 {
         return None;
     }
     let (zone, rtype, class) = reader.question()?;
@@ -73,13 +74,13 @@ pub fn asked(query: &[u8]) -> Option<Result<Asked, u16>> {
     }
 }
 
-/// The serial in the authority section of an IXFR query (RFC 1995, 3).
+/// Returns the serial in the authority section of an IXFR query (RFC 1995, 3).
 fn from(zone: &DnsName, reader: &mut Reader<'_>) -> Option<u32> {
-    if reader.count(1) != 0 || reader.count(2) > MAX_AUTHORITY {
+    if reader.answer_count() != 0 || reader.authority_count() > MAX_AUTHORITY {
         return None;
     }
     let mut from = None;
-    for _ in 0..reader.count(2) {
+    for _ in 0..reader.authority_count() {
         let record = reader.record()?;
         if record.rtype == Rtype::SOA && record.owner == *zone {
             let at = record.data.len().checked_sub(20)?;
@@ -89,18 +90,18 @@ fn from(zone: &DnsName, reader: &mut Reader<'_>) -> Option<u32> {
     from
 }
 
-/// How a transfer goes.
+/// The kind of response to a transfer query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// The whole zone.
     Whole,
-    /// What changed.
+    /// The changes since the client's serial.
     Changes,
-    /// The other side has everything.
+    /// Only the SOA, because the client is up to date.
     Current,
 }
 
-/// A transfer that is running: a zone of one snapshot, message by message.
+/// A transfer in progress, which writes one zone of a snapshot message by message.
 #[derive(Debug)]
 pub struct Transfer {
     snapshot: Snapshot,
@@ -111,32 +112,31 @@ pub struct Transfer {
     soa: Rr,
     place: Place,
     is_first: bool,
-    /// Where the records of a rendered zone come from.
+    /// The source of the records, if the zone is rendered.
     stream: Option<Stream>,
-    /// Its records for the next message.
+    /// Records taken from `stream` that have not been written yet.
     waiting: Vec<Rr>,
 }
 
-/// A signed zone cannot be signed now: there is nothing to send.
+/// Error: the zone must be signed but cannot be now, so it is not transferred.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the zone is signed, but its keys are unusable or its signing time is far from this server's clock")]
 pub struct CannotSign;
 
+/// The next thing that a transfer writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Place {
     Open,
-    /// A record of the tree: shard, slot, record within the slot's name.
+    /// A record in the tree: the shard, the slot, and the index among that name's records. Transfers that do
+    /// not read from the tree ignore the values.
     Tree(usize, usize, usize),
     Close,
     Done,
 }
 
 impl Transfer {
-    /// Starts the transfer that `query` asks for. `steps` are the journal's from the other side's serial to this
-    /// snapshot's, if it has them. `None`: there is no such zone here.
-    ///
-    /// # Errors
-    /// [`CannotSign`].
+    /// Starts the transfer that `query` requests. `steps` are the journal steps from the client's serial to
+    /// the snapshot's, if they are available. Returns `None` if the snapshot has no such zone.
     pub fn start(
         snapshot: Snapshot,
         asked: &Asked,
@@ -216,20 +216,19 @@ impl Transfer {
         Some((transfer, changes))
     }
 
-    /// Whether its messages may need new signatures.
+    /// Whether writing the messages may require creating signatures.
     #[must_use]
     pub fn signs(&self) -> bool {
         self.stream.is_some() && self.snapshot.has_signing_keys()
     }
 
-    /// How it goes.
     #[must_use]
     pub fn kind(&self) -> Kind {
         self.kind
     }
 
-    /// Writes the next message of at most `limit` bytes into `out`; `false`: the one before was the last. `changes` is
-    /// what [`Transfer::start`] gave.
+    /// Writes the next message, of at most `limit` bytes, into `out`. Returns `false` if the transfer is
+    /// already complete. `changes` is the value that [`Transfer::start`] returned.
     pub fn next(&mut self, changes: &mut Option<Changes>, limit: usize, out: &mut Vec<u8>) -> bool {
         let Some((id, flags)) = message::header(&self.query) else {
             return false;
@@ -271,7 +270,8 @@ impl Transfer {
         true
     }
 
-    /// Writes what waits of a rendered zone. `is_last`: nothing follows what waits.
+    /// Writes the pending records of a rendered zone. `is_last` means that the stream has no more records
+    /// after them.
     fn write_rendered<'a>(
         &'a self,
         writer: &mut Writer<'_, 'a>,
@@ -327,7 +327,8 @@ impl Transfer {
         }
     }
 
-    /// Writes the records of a name behind the first `skip`. The error says how many are written by now.
+    /// Writes a name's records, skipping the first `skip`. If the message fills up, the error has the number
+    /// of records written so far, including the skipped ones.
     fn node<'a>(
         &'a self,
         writer: &mut Writer<'_, 'a>,
@@ -345,7 +346,8 @@ impl Transfer {
             };
             for rdata in set.rdatas().filter(|_| is_wanted) {
                 if at >= skip {
-                    // A copy stores all signatures of a name as one set; each has the TTL of what it signs.
+                    // A secondary zone stores all of a name's signatures as one set. Send each with the TTL
+                    // of the set that it signs.
                     let own_ttl_s = u32_at(rdata, 4).filter(|_| set.rtype == Rtype::RRSIG);
                     writer
                         .put(
@@ -363,7 +365,7 @@ impl Transfer {
         Ok(())
     }
 
-    /// What of a name belongs to the zone.
+    /// Returns which of a node's records belong to the zone, or `None` if none do.
     fn part(&self, node: Node<'_>) -> Option<Part> {
         let name = node.name();
         let apex = self.zone.wire();
@@ -375,21 +377,23 @@ impl Transfer {
         let is_zone = |found: Option<(Node<'_>, usize)>| found.is_some_and(|(zone, _)| zone.name() == apex);
         match (is_zone(walk.zone), is_zone(walk.parent)) {
             (true, _) => Some(Part::All),
-            // The top of a zone below that is served here too: its NS delegate it.
+            // This is the apex of a child zone that is also served here. Its NS records form the delegation.
             (_, true) if node.is_apex() => Some(Part::Cut),
             _ => None,
         }
     }
 }
 
+/// Which of a node's records belong to the transferred zone.
 enum Part {
     All,
     Cut,
 }
 
-/// Takes records until there are enough for a message of `limit` bytes. Returns whether they were the last.
+/// Moves records from `stream` to `waiting` until they fill a message of `limit` bytes. Returns whether the
+/// stream has ended.
 fn fill(waiting: &mut Vec<Rr>, stream: &mut Stream, limit: usize) -> Result<bool, Unsignable> {
-    // What a record takes at least: a pointer, type, class, time to live, length.
+    // A record takes at least 12 bytes besides its RDATA: name pointer, type, class, TTL and length.
     let weight = |records: &[Rr]| records.iter().map(|rr| rr.rdata.len() + 12).sum::<usize>();
     let mut have = weight(waiting);
     while have <= limit {
@@ -406,7 +410,7 @@ fn put<'a>(writer: &mut Writer<'_, 'a>, rr: &'a Rr) -> Result<(), message::Full>
     writer.put(Section::Answer, rr.owner.wire(), rr.rtype, rr.ttl_s, &rr.rdata)
 }
 
-/// A zone's SOA as a record with a serial.
+/// Returns a zone's SOA record with the given serial.
 fn soa_with(zone: &DnsName, set: &RrSet, serial: u32) -> Option<Rr> {
     let rdata = serial::with_serial(set, serial).rdatas().first()?.clone();
     Some(Rr {
@@ -426,7 +430,7 @@ pub struct Changes {
 }
 
 impl Changes {
-    /// `None`: too many; the zone is sent whole.
+    /// Returns `None` if there are too many changes, in which case the whole zone is sent.
     fn new(snapshot: &Snapshot, zone: &DnsName, soa: &RrSet, from: u32, steps: &[Arc<Step>]) -> Option<Self> {
         let belongs = |rr: &&Rr| {
             let walk = snapshot.walk(rr.owner.wire());
@@ -453,7 +457,7 @@ impl Changes {
             }
         }
         if old != current {
-            // Nothing of this zone changed since; its serial did.
+            // The serial has advanced through changes to other zones, so add an empty difference.
             records.push(soa_with(zone, soa, old)?);
             records.push(soa_with(zone, soa, current)?);
         }
@@ -486,12 +490,12 @@ impl Changes {
     }
 }
 
-/// Writes a reply without records: what becomes of a query that is not served.
+/// Writes an empty reply with the given response code, for a query that is not served.
 pub fn refuse(query: &[u8], rcode: u16, out: &mut Vec<u8>) {
     message::reply(query, rcode, out);
 }
 
-/// Writes a NOTIFY (RFC 1996) for a zone of a snapshot. `false`: there is no such zone.
+/// Writes a NOTIFY message (RFC 1996) for a zone. Returns `false` if the snapshot has no such zone.
 pub fn notify(snapshot: &Snapshot, zone: &DnsName, id: [u8; 2], out: &mut Vec<u8>) -> bool {
     const NOTIFY_AA: u16 = 4 << 11 | 0x0400;
     let set = snapshot

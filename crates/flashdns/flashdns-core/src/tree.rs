@@ -1,12 +1,12 @@
-//! The tree of names: packed shards that are copied where they are edited.
+//! The name tree, stored in packed copy-on-write shards.
 //!
 //! ```text
 //!   Snapshot ──> [Arc<Shard>; 1024] ──> table and arena of rows (see `shard`, `node`)
-//!   edit: copy the one shard the name is in, unless nobody else holds it
+//!   edit: copies the name's shard, if another snapshot shares it
 //! ```
-//! All zones share one tree, and every ancestor of a name is in it, so a walk from the root towards a name
-//! finds the zone, the zone cut and the closest encloser and ends at the first label that does not exist:
-//! a question for a name that does not exist costs the same in a zone of a million names.
+//! The tree can hold many zones, and contains every ancestor of a stored name. A walk from the root towards a
+//! name therefore finds the zone, the zone cut and the closest encloser, and ends at the first label that
+//! does not exist. The cost of a query for a nonexistent name does not depend on the size of the zone.
 
 use std::{collections::HashMap, fmt, hash::BuildHasher, hash::RandomState, sync::Arc};
 
@@ -22,12 +22,13 @@ use crate::{
     shard::Shard,
 };
 
-/// An edit copies one shard, so its cost is about names / SHARDS.
+/// Number of shards in a full-size tree. An edit copies one shard, so its cost is proportional to names
+/// divided by shards.
 const SHARDS: usize = 1024;
-/// A [small](Snapshot::small) tree gets more shards when it has this many names in each.
+/// A [small](Snapshot::small) tree gets more shards when it averages this many names per shard.
 const NAMES_PER_SHARD: usize = 1024;
 
-/// Rows of names, see `node`, that guests of one network see.
+/// The rows (see `node`) that only the guests of one private network see, by name.
 type Inside = HashMap<Box<[u8]>, Arc<[u8]>>;
 
 /// An immutable state of all zones. Cloning shares everything.
@@ -36,37 +37,40 @@ pub struct Snapshot {
     shards: Arc<[Arc<Shard>]>,
     hasher: ahash::RandomState,
     pub(crate) serial: u32,
-    /// What transfers depend on besides the records. `None`: ALIAS records are not expanded.
+    /// The data that zone transfers depend on besides the records. With `None`, ALIAS records are not
+    /// expanded.
     pub(crate) inputs: Option<Arc<Inputs>>,
     /// The names that have an ALIAS.
     pub(crate) aliases: imbl::OrdSet<DnsName>,
-    /// The kept signatures, if a zone is signed. All versions of the tree share them.
+    /// The precomputed signatures, if any zone is signed. All versions of the tree share them.
     pub(crate) rendered: Option<Slot>,
-    /// Zones that are signed.
+    /// The zones that this server signs.
     pub(crate) signing: Arc<dnssec::Zones>,
-    /// What is added to the serial for a zone whose owner has raised it, by name.
+    /// Per-zone offsets that are added to `serial`, for zones whose owner has raised the serial.
     pub(crate) offsets: Arc<HashMap<Box<[u8]>, u32>>,
-    /// Copies that their primary has signed, by name.
+    /// The denial chains of secondary zones that were signed by their primary, by apex.
     pub(crate) presigned: Arc<HashMap<Box<[u8]>, Arc<Chain>>>,
-    /// Names that all guests see although they look like a tenant's, and their ancestors: how many such names each leads to.
+    /// Names that all guests see although they look like a tenant's, and their ancestors. The value is the
+    /// number of such names at or below the key.
     pub(crate) common: Arc<HashMap<Box<[u8]>, u32>>,
-    /// The zones with trees of their own, if there are any.
+    /// The zones that have their own trees, if there are any.
     pub(crate) primaries: Option<Arc<Primaries>>,
-    /// What stands in networks of their own, by the network's number.
+    /// The rows of each private network, by network ID.
     networks: Arc<HashMap<u16, Arc<Inside>>>,
     names: usize,
-    /// Of every apex that was ever stored. A walk starts at the first suffix that could be one.
+    /// The lengths of all apex names ever stored. A walk starts at the first suffix that has one of these
+    /// lengths.
     apex_lengths: Lengths,
 }
 
-/// A hash with a random key, so that nobody can choose names that collide.
+/// Returns a hasher with a random key, so that an attacker cannot choose names that collide.
 pub(crate) fn keyed_hasher() -> ahash::RandomState {
     let random = RandomState::new();
     let [a, b, c, d] = [0_u8, 1, 2, 3].map(|index| random.hash_one(index));
     ahash::RandomState::with_seeds(a, b, c, d)
 }
 
-/// The lengths of some names. It rules most other names out without hashing them.
+/// A bit set of name lengths, used to rule out most names without hashing them.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Lengths([u64; 4]);
 
@@ -96,7 +100,7 @@ impl Default for Snapshot {
 }
 
 impl Snapshot {
-    /// An empty tree that takes little memory until it grows: there may be thousands of them.
+    /// Creates an empty tree that uses little memory until it grows. A server may have thousands of these.
     pub(crate) fn small() -> Self {
         Self::with_shards(1)
     }
@@ -122,7 +126,7 @@ impl Snapshot {
         }
     }
 
-    /// Spreads the names over more shards when the present ones have become large.
+    /// Redistributes the names over more shards if the current ones have become large.
     fn grow(&mut self) {
         let count = self.shards.len();
         if count >= SHARDS || self.names < count * NAMES_PER_SHARD {
@@ -134,24 +138,24 @@ impl Snapshot {
         }
     }
 
-    /// The serial number of every zone in it.
+    /// Returns the base serial that all zones in the tree share.
     #[must_use]
     pub fn serial(&self) -> u32 {
         self.serial
     }
 
-    /// The serial number of a zone.
+    /// Returns the serial of a zone: the base serial plus the zone's offset.
     pub(crate) fn serial_at(&self, apex: &[u8]) -> u32 {
         self.serial
             .wrapping_add(self.offsets.get(apex).copied().unwrap_or(0))
     }
 
-    /// Whether a zone starts at a lower-case name.
+    /// Whether a lower-case name is a zone apex.
     pub(crate) fn has_apex(&self, name: &[u8]) -> bool {
         self.apex_lengths.may_contain(name) && self.node(name).is_some_and(Node::is_apex)
     }
 
-    /// Whether there are records at or below a name that is not delegated.
+    /// Whether a name has records at or below it, and is not delegated.
     #[must_use]
     pub fn has_undelegated(&self, name: &DnsName) -> bool {
         let walk = self.walk(name.wire());
@@ -171,7 +175,7 @@ impl Snapshot {
         node.map_or_else(Vec::new, Node::to_sets)
     }
 
-    /// Names with records at or below a name, in no order: one pass over the whole tree.
+    /// Returns the names that have records at or below `top`, unordered. Scans the whole tree.
     #[must_use]
     pub fn names_within(&self, top: &DnsName) -> Vec<DnsName> {
         let has_records = |node: &Node<'_>| node.sets().next().is_some();
@@ -181,12 +185,12 @@ impl Snapshot {
         names.filter(|name| name.is_within(top)).collect()
     }
 
-    /// All names, in no order.
+    /// Iterates over all nodes in no particular order.
     pub(crate) fn nodes(&self) -> impl Iterator<Item = Node<'_>> {
         self.shards.iter().flat_map(|shard| shard.nodes())
     }
 
-    /// Whether a zone ought to be signed, or is a copy of a signed one.
+    /// Whether the zone is signed, either by this server or by its primary.
     #[must_use]
     pub fn is_signed(&self, apex: &DnsName) -> bool {
         self.signing.contains_key(apex.wire()) || self.presigned.contains_key(apex.wire())
@@ -198,14 +202,14 @@ impl Snapshot {
         self.names
     }
 
-    /// Bytes of memory that names and records take.
+    /// Returns the memory used by names and records, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         let shards = self.shards.iter().map(|shard| size_of::<Shard>() + shard.bytes());
         shards.sum()
     }
 
-    /// The shard a name is in, and its tag there.
+    /// Returns the index of a name's shard, and the name's hash tag within it.
     fn place(&self, wire: &[u8]) -> (usize, u32) {
         let [a, b, _, _, tag @ ..] = self.hasher.hash_one(wire).to_be_bytes();
         (
@@ -224,12 +228,12 @@ impl Snapshot {
         self.shards.get(shard)?.find(tag, wire)
     }
 
-    /// What stands at a name for guests of a network, whatever stands there for others.
+    /// Returns the node that overrides a name for the guests of a private network.
     pub(crate) fn inside(&self, network: u16, wire: &[u8]) -> Option<Node<'_>> {
         self.networks.get(&network)?.get(wire).map(|row| Node::at(row))
     }
 
-    /// Replaces what stands at a name for guests of a network; nothing: the same as for others.
+    /// Replaces a name's records for the guests of a private network. An empty list removes the override.
     pub(crate) fn put_inside(&mut self, network: u16, name: &DnsName, sets: &[RrSet]) {
         let networks = Arc::make_mut(&mut self.networks);
         let names = Arc::make_mut(networks.entry(network).or_default());
@@ -244,7 +248,8 @@ impl Snapshot {
         }
     }
 
-    /// What stands in a place of a shard. All names stand somewhere, in no order.
+    /// Returns the contents of one hash table slot. Iterating over all shards and slots visits every name
+    /// once.
     pub(crate) fn row(&self, shard: usize, slot: usize) -> Row<'_> {
         let Some(shard) = self.shards.get(shard) else {
             return Row::End;
@@ -256,8 +261,8 @@ impl Snapshot {
         }
     }
 
-    /// Replaces what is stored at a name; nothing at all removes the name and the ancestors that only
-    /// existed for it.
+    /// Replaces the records of a name. An empty list removes the name, and any ancestors that existed only
+    /// for it.
     pub(crate) fn put(&mut self, name: &DnsName, sets: &[RrSet]) {
         self.index_alias(name.wire(), sets.iter().any(|set| set.rtype() == Rtype::ALIAS));
         let wire = name.wire();
@@ -276,7 +281,7 @@ impl Snapshot {
         });
     }
 
-    /// Makes room for so many more bytes of rows; some shards get more than their share.
+    /// Reserves memory for `bytes` more bytes of rows, plus 10 % because shards fill unevenly.
     pub(crate) fn reserve(&mut self, bytes: usize) {
         let count = self.shards.len();
         for shard in Arc::make_mut(&mut self.shards) {
@@ -284,7 +289,7 @@ impl Snapshot {
         }
     }
 
-    /// Changes the shard of a name.
+    /// Applies `change` to a name's shard, copying the shard first if it is shared.
     fn edit<T>(&mut self, wire: &[u8], change: impl FnOnce(&mut Shard, u32) -> T) -> Option<T> {
         let (shard, tag) = self.place(wire);
         let shard = Arc::make_mut(Arc::make_mut(&mut self.shards).get_mut(shard)?);
@@ -293,7 +298,7 @@ impl Snapshot {
         Some(result)
     }
 
-    /// Writes the row of a name, which keeps its children.
+    /// Writes a name's row, preserving its child count.
     fn store(&mut self, wire: &[u8], write: impl FnOnce(&mut Shard, u32, u32) -> Option<bool>) {
         let is_new = self.edit(wire, |shard, tag| {
             let children = shard.find(tag, wire).map_or(0, Node::children);
@@ -305,7 +310,7 @@ impl Snapshot {
         }
     }
 
-    /// Puts a name of another tree in place as it is; it has records.
+    /// Inserts a row from another tree without decoding it. The row must have records.
     pub(crate) fn put_row(&mut self, row: Node<'_>) {
         if row.is_apex() {
             self.apex_lengths.insert(row.name());
@@ -329,13 +334,14 @@ impl Snapshot {
         Arc::ptr_eq(&self.shards, &other.shards)
     }
 
-    /// The names that `other` lacks, or has with other records. Shards that both trees share are skipped.
+    /// Returns the nodes that `other` lacks or has with different records. Shards that both trees share are
+    /// skipped.
     pub(crate) fn differing_from<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = Node<'a>> {
         let is_shared = |at: usize, shard| {
             other
                 .shards
                 .get(at)
-                .is_some_and(|theirs| Arc::ptr_eq(shard, theirs))
+                .is_some_and(|other_shard| Arc::ptr_eq(shard, other_shard))
         };
         let own = self
             .shards
@@ -345,13 +351,14 @@ impl Snapshot {
         own.flat_map(|(_, shard)| shard.nodes()).filter(|node| {
             other
                 .node(node.name())
-                .is_none_or(|theirs| !node.sets().eq(theirs.sets()))
+                .is_none_or(|other_node| !node.sets().eq(other_node.sets()))
         })
     }
 
-    /// Counts a name that was stored, if it is new; whether it is.
+    /// Updates the name count after a store, and returns whether the name is new. Panics if the shard was
+    /// full (`None`).
     fn count(&mut self, is_new: Option<bool>) -> bool {
-        // A shard ends at 4 GiB: four thousand times a million names.
+        // A shard holds up to 4 GiB, about 4000 times what it needs in a tree of a million names.
         assert!(is_new.is_some(), "the tree of names is full");
         self.names += usize::from(is_new == Some(true));
         is_new == Some(true)
@@ -361,7 +368,7 @@ impl Snapshot {
         self.edit(wire, |shard, tag| shard.set_children(tag, wire, children));
     }
 
-    /// Tells the ancestors of a new name about it, making those that are missing.
+    /// Increments the child count of a new name's parent, creating missing ancestors.
     fn count_child_of(&mut self, wire: &[u8]) {
         let mut above = parent(wire);
         while let Some(wire) = above {
@@ -381,6 +388,7 @@ impl Snapshot {
         }
     }
 
+    /// Removes a name, and each ancestor that is left without records and children.
     fn remove(&mut self, wire: &[u8]) {
         let mut gone = wire;
         loop {
@@ -404,7 +412,7 @@ impl Snapshot {
         self.walk_as(None, wire)
     }
 
-    /// As [`Self::walk`], by what a guest sees.
+    /// Like [`Self::walk`], but restricted to the names that `guest` can see.
     pub(crate) fn walk_as<'a>(&'a self, guest: Option<&Guest>, wire: &[u8]) -> Walk<'a> {
         let (starts, labels) = label_starts(wire);
         let mut walk = Walk::default();
@@ -417,7 +425,7 @@ impl Snapshot {
             let Some(node) = self.node(suffix) else {
                 break;
             };
-            // Below a cut there are addresses of name servers only.
+            // Below a zone cut there is only glue, which is not filtered here.
             if let Some(guest) = guest.filter(|_| walk.cut.is_none()) {
                 match guest.sight(suffix, node) {
                     Sight::Shown => {}
@@ -440,7 +448,7 @@ impl Snapshot {
             {
                 walk.cut = Some((node, start));
             }
-            // RFC 6672, 2.3: a redirection is of what lies below, not of its owner.
+            // RFC 6672, 2.3: a DNAME redirects the names below its owner, not the owner itself.
             if node.redirects() && start > 0 && walk.cut.is_none() && walk.redirect.is_none() {
                 walk.redirect = walk.zone.map(|_| (node, start));
             }
@@ -451,18 +459,19 @@ impl Snapshot {
     }
 }
 
-/// A place in the tree, see [`Snapshot::row`].
+/// The contents of a hash table slot. See [`Snapshot::row`].
 pub(crate) enum Row<'a> {
     /// There are no more shards.
     End,
-    /// There are no more places in this shard.
+    /// There are no more slots in this shard.
     NextShard,
-    /// Nothing stands here.
+    /// The slot is empty.
     Free,
     Node(Node<'a>),
 }
 
-/// Where each label of a wire name starts, first label first, the root last; and how many there are.
+/// Returns the offset of each label in a wire-form name, from the first label to the root, and the number of
+/// labels.
 fn label_starts(wire: &[u8]) -> ([u8; MAX_LABELS], usize) {
     let mut starts = [0; MAX_LABELS];
     let mut count = 0;
@@ -478,12 +487,12 @@ fn label_starts(wire: &[u8]) -> ([u8; MAX_LABELS], usize) {
     (starts, count)
 }
 
-/// What a walk towards a name met. Positions are byte offsets in the name that was looked for.
+/// The result of a walk from the root towards a name. Positions are byte offsets in that name.
 #[derive(Default)]
 pub(crate) struct Walk<'a> {
     /// The closest zone at or above the name, and where its apex starts.
     pub(crate) zone: Option<(Node<'a>, usize)>,
-    /// The zone above that one, when it is served here too and has not delegated away in between.
+    /// The parent zone of `zone`, if it is also served here and has no cut or DNAME in between.
     pub(crate) parent: Option<(Node<'a>, usize)>,
     /// The topmost zone cut of `zone` at or above the name.
     pub(crate) cut: Option<(Node<'a>, usize)>,

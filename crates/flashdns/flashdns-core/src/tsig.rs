@@ -1,11 +1,12 @@
-//! Transaction signatures (RFC 8945): who sent a message, and that it is as it was sent.
+//! Transaction signatures (TSIG, RFC 8945), which authenticate the sender and the contents of a message.
 //!
 //! ```text
-//!   request ── find ──> Request ── verify(key, now) ──> Signer ── sign ──> reply, reply, ...
-//!                                        └── Refusal ── refuse ──> reply with the error
+//!   request ── find ──> TsigRecord ── verify(key, now) ──> Signer ── sign ──> reply, reply, ...
+//!                                           └── Refusal ── refuse ──> error reply
 //! ```
-//! Each signature of a reply covers the one before it, the first that of the request; so replies of a transfer
-//! can neither be left out nor be put in another order. [`Replies`] checks those to a request of our own.
+//! Each reply's signature covers the previous signature, starting with that of the request, so the messages
+//! of a transfer cannot be dropped or reordered. [`Replies`] verifies the replies to this server's own
+//! requests.
 
 mod mac;
 
@@ -21,17 +22,17 @@ use crate::{
     wire::{Reader, u16_at},
 };
 
-/// Seconds that clocks may differ, as our own signatures say it (RFC 8945, 10).
+/// The permitted clock skew that this server puts into its signatures, in seconds (RFC 8945, 10).
 const FUDGE_S: u16 = 300;
-/// Most additional records of a message that are looked at.
+/// Maximum number of additional records in a message. A message with more is treated as malformed.
 const MAX_ADDITIONAL: u16 = 64;
-/// Replies in a row that may go without a signature (RFC 8945, 5.3.1).
+/// Maximum number of consecutive replies without a signature (RFC 8945, 5.3.1).
 const MAX_UNSIGNED: u32 = 99;
 const CLASS_ANY: u16 = 255;
 const TSIG: Rtype = Rtype(250);
 const NOTAUTH: u16 = 9;
 
-/// A hash that signatures are made with.
+/// An HMAC algorithm for TSIG.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Algorithm {
     /// `hmac-md5`, for clients that have nothing newer.
@@ -52,7 +53,6 @@ pub enum Algorithm {
 const MD5_NAME: &str = "hmac-md5.sig-alg.reg.int";
 
 impl Algorithm {
-    /// All of them.
     pub const ALL: [Self; 6] = [
         Self::Sha256,
         Self::Sha384,
@@ -62,7 +62,7 @@ impl Algorithm {
         Self::Md5,
     ];
 
-    /// Its name, without the last dot.
+    /// Returns the algorithm's name without a trailing dot.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -75,15 +75,15 @@ impl Algorithm {
         }
     }
 
-    /// The algorithm of that name, in any case and with or without the last dot.
+    /// Looks up an algorithm by name. Case and a trailing dot are ignored.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         let name = name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase();
-        let known = Self::ALL.into_iter().find(|known| known.name() == name);
-        known.or((name == MD5_NAME).then_some(Self::Md5))
+        let algorithm = Self::ALL.into_iter().find(|algorithm| algorithm.name() == name);
+        algorithm.or((name == MD5_NAME).then_some(Self::Md5))
     }
 
-    /// Bytes of a signature; also the length that a secret should have.
+    /// Returns the length of a MAC in bytes, which is also the recommended length of a secret.
     #[must_use]
     pub const fn length(self) -> usize {
         match self {
@@ -116,7 +116,6 @@ impl fmt::Debug for Key {
 }
 
 impl Key {
-    /// A key of these bytes.
     #[must_use]
     pub fn new(name: DnsName, algorithm: Algorithm, secret: &[u8]) -> Self {
         let secret = Mac::new(algorithm, secret);
@@ -127,26 +126,26 @@ impl Key {
         }
     }
 
-    /// Its name.
     #[must_use]
     pub fn name(&self) -> &DnsName {
         &self.name
     }
 
-    /// Bytes that a signature adds to a message, at most.
+    /// Returns the maximum number of bytes that a TSIG record with this key adds to a message.
     #[must_use]
     pub fn room(&self) -> usize {
-        // Type, class, time to live, length; time, fudge, size, id, error, length of other data, a time in it.
+        // 10 bytes for type, class, TTL and RDATA length; 16 for time, fudge, MAC size, ID, error and other
+        // length; 6 for the time in the other data of a BADTIME error.
         self.name.wire().len() + 10 + self.algorithm.wire().len() + 16 + 6 + self.algorithm.length()
     }
 }
 
-/// The message is not one that has a signature in its place (FORMERR).
+/// Error: the message or its TSIG record is malformed or misplaced. The response is FORMERR.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the message or its signature is malformed")]
 pub struct Malformed;
 
-/// A message's signature, not checked yet.
+/// The parsed TSIG record of a message, not yet verified.
 #[derive(Debug)]
 pub struct Request<'m> {
     /// The message up to the signature.
@@ -161,16 +160,16 @@ pub struct Request<'m> {
     other: &'m [u8],
 }
 
-/// Why a signature is not accepted.
+/// The reason why a signature is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// There is no such key, or it is of another algorithm.
+    /// The key is unknown or has another algorithm.
     BadKey,
-    /// The signature is not the message's.
+    /// The MAC does not match the message.
     BadSignature,
-    /// The message is too old or from the future.
+    /// The signing time is too far in the past or future.
     BadTime,
-    /// The signature is cut shorter than is accepted here.
+    /// The MAC is truncated, which this server does not accept.
     BadTruncation,
 }
 
@@ -185,25 +184,26 @@ impl Refusal {
     }
 }
 
-/// The signature of a message, if it has one: the last additional record (RFC 8945, 5.1).
+/// Returns a message's TSIG record, if it has one. It must be the last additional record (RFC 8945, 5.1).
 ///
 /// # Errors
-/// [`Malformed`]: the message cannot be read, or has a signature where none may be.
+/// [`Malformed`] if the message cannot be parsed or has a TSIG record anywhere else.
 pub fn find(message: &[u8]) -> Result<Option<Request<'_>>, Malformed> {
     find_in(message).ok_or(Malformed)
 }
 
+/// Implements [`find`]. The outer `None` means that the message is malformed.
 fn find_in(message: &[u8]) -> Option<Option<Request<'_>>> {
     let mut reader = Reader::new(message);
-    let additional = reader.count(3);
+    let additional = reader.additional_count();
     if additional == 0 {
         return Some(None);
     }
-    for _ in 0..reader.count(0) {
+    for _ in 0..reader.question_count() {
         reader.question()?;
     }
-    let before = u32::from(reader.count(1)) + u32::from(reader.count(2));
-    for _ in 0..before {
+    let earlier_records = u32::from(reader.answer_count()) + u32::from(reader.authority_count());
+    for _ in 0..earlier_records {
         if reader.record()?.rtype == TSIG {
             return None;
         }
@@ -251,13 +251,14 @@ fn find_in(message: &[u8]) -> Option<Option<Request<'_>>> {
 }
 
 impl Request<'_> {
-    /// Name of the key that it claims.
+    /// Returns the name of the key that the sender claims to have used.
     #[must_use]
     pub fn key(&self) -> &DnsName {
         &self.key
     }
 
-    /// The message as it was before it was signed (RFC 8945, 4.3.2).
+    /// Feeds `digest` with the message as it was before signing: with its original ID and without the TSIG
+    /// record (RFC 8945, 4.3.2).
     fn cover(&self, digest: &mut Mac) -> Result<(), Malformed> {
         let (head, rest) = self.body.split_at_checked(HEADER).ok_or(Malformed)?;
         let additional = u16_at(head, 10).unwrap_or(0).wrapping_sub(1);
@@ -268,10 +269,10 @@ impl Request<'_> {
         Ok(())
     }
 
-    /// Checks the signature against the key of that name, if there is one (RFC 8945, 5.2).
+    /// Verifies the signature (RFC 8945, 5.2). `key` is the key with the claimed name, if one exists.
     ///
     /// # Errors
-    /// `Ok(Err(refusal))`: answer with [`refuse`]. `Err(Malformed)`: answer FORMERR.
+    /// On `Ok(Err(refusal))`, respond with [`refuse`]. On `Err(Malformed)`, respond with FORMERR.
     pub fn verify(&self, key: Option<&Arc<Key>>, now_s: u64) -> Result<Result<Signer, Refusal>, Malformed> {
         let Some(key) = key.filter(|key| *key.algorithm.wire() == *self.algorithm.wire()) else {
             return Ok(Err(Refusal::BadKey));
@@ -302,22 +303,21 @@ impl Request<'_> {
     }
 }
 
-/// Why a reply is not to be trusted.
+/// The reason why a reply fails TSIG verification.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReplyError {
-    /// It or its signature cannot be read.
     #[error("the reply or its signature is malformed")]
     Malformed,
-    /// It has no signature where one has to be.
+    /// The reply lacks a required signature.
     #[error("the reply is not signed")]
     Unsigned,
-    /// The other side did not accept the request's signature.
+    /// The server rejected the request's signature with this TSIG error.
     #[error("the server rejected our signature: {}", error_name(*.0))]
     Refused(u16),
-    /// It is signed by another key, or was changed on its way.
+    /// The reply was signed with another key or modified in transit.
     #[error("the reply's signature is invalid")]
     Signature,
-    /// The clocks differ.
+    /// The signing time is outside the permitted clock skew.
     #[error("the reply's signature time is out of range: the clocks differ")]
     Time,
 }
@@ -331,19 +331,20 @@ fn error_name(code: u16) -> String {
     }
 }
 
-/// Checks the replies to a request of our own, in their order (RFC 8945, 5.3.1 and 5.3.2).
+/// Verifies the replies to a request that this server sent, in order (RFC 8945, 5.3.1 and 5.3.2).
 #[derive(Debug)]
 pub struct Replies {
     key: Arc<Key>,
-    /// What the next signature covers of the messages before it.
+    /// The running digest of the previous MAC and the unsigned messages since, which the next signature
+    /// covers.
     digest: Mac,
     is_first: bool,
-    /// Replies since the last signature.
+    /// Number of replies since the last signature.
     unsigned: u32,
 }
 
 impl Replies {
-    /// Those to the request that was signed last.
+    /// Creates a verifier for the replies to the request that `signer` signed last.
     #[must_use]
     pub fn to(signer: &Signer) -> Self {
         Self {
@@ -354,10 +355,10 @@ impl Replies {
         }
     }
 
-    /// Checks the next reply. It may go without a signature when others follow.
+    /// Verifies the next reply. Replies other than the first and the last may be unsigned.
     ///
     /// # Errors
-    /// [`ReplyError`]: neither it nor what came since the last signature is to be used.
+    /// After an error, this reply and all replies since the last valid signature must be discarded.
     pub fn check(&mut self, message: &[u8], now_s: u64) -> Result<(), ReplyError> {
         let signature = find(message).map_err(|_| ReplyError::Malformed)?;
         let Some(signature) = signature else {
@@ -397,14 +398,14 @@ impl Replies {
         Ok(())
     }
 
-    /// Whether all that was checked is covered by a signature: the last reply has to have one.
+    /// Whether a signature covers all replies so far. This must be true after the last reply.
     #[must_use]
     pub fn is_covered(&self) -> bool {
         !self.is_first && self.unsigned == 0
     }
 }
 
-/// What a signature begins with that follows another one.
+/// Starts the digest for a signature that is chained to the MAC `prior`.
 fn follow(key: &Key, prior: &[u8]) -> Mac {
     let mut digest = key.secret.clone();
     digest.update(&u16::try_from(prior.len()).unwrap_or(0).to_be_bytes());
@@ -412,7 +413,7 @@ fn follow(key: &Key, prior: &[u8]) -> Mac {
     digest
 }
 
-/// The fields of a signature that it covers itself (RFC 8945, 4.3.3).
+/// Encodes the TSIG variables, which the MAC covers in addition to the message (RFC 8945, 4.3.3).
 fn variables(key: &Key, time_s: u64, fudge_s: u16, error: u16, other: &[u8]) -> Vec<u8> {
     let mut bytes = key.name.wire().to_vec();
     bytes.extend(CLASS_ANY.to_be_bytes());
@@ -431,17 +432,17 @@ fn timers(time_s: u64, fudge_s: u16) -> [u8; 8] {
     [a, b, c, d, e, f, high, low]
 }
 
-/// Signs the replies to one request, or requests of our own.
+/// Signs the replies to one request, or a request that this server sends.
 #[derive(Debug)]
 pub struct Signer {
     key: Arc<Key>,
-    /// The signature before: the request's, or the last reply's. Empty for a request.
+    /// The previous MAC: that of the request or of the last reply. Empty when signing a request.
     prior: Vec<u8>,
     is_first: bool,
 }
 
 impl Signer {
-    /// Signs a request of our own.
+    /// Creates a signer for a request that this server sends.
     #[must_use]
     pub fn request(key: Arc<Key>) -> Self {
         Self {
@@ -451,19 +452,18 @@ impl Signer {
         }
     }
 
-    /// The key.
     #[must_use]
     pub fn key(&self) -> &Arc<Key> {
         &self.key
     }
 
-    /// The last signature: that of the request, until a reply is signed.
+    /// Returns the most recent MAC, which is the request's until a reply is signed.
     #[must_use]
     pub fn last_mac(&self) -> &[u8] {
         &self.prior
     }
 
-    /// Appends the signature of the next message.
+    /// Signs the next message by appending a TSIG record.
     pub fn sign(&mut self, message: &mut Vec<u8>, now_s: u64) {
         self.sign_with(message, now_s, 0, &[]);
     }
@@ -495,7 +495,7 @@ impl Signer {
     }
 }
 
-/// Appends a signature record.
+/// Appends a TSIG record and increments the additional count.
 fn append(
     message: &mut Vec<u8>,
     key: &DnsName,
@@ -530,7 +530,8 @@ fn append(
     }
 }
 
-/// Writes the reply to a message whose signature was refused (RFC 8945, 5.3.2): NOTAUTH, signed where that can be.
+/// Writes the NOTAUTH reply to a message whose signature was rejected (RFC 8945, 5.3.2). The reply is signed
+/// only if the request's MAC was valid.
 pub fn refuse(
     query: &[u8],
     request: &Request<'_>,
@@ -554,7 +555,8 @@ pub fn refuse(
             } else {
                 &[]
             };
-            // The client's own time, so that it can check the reply's signature (RFC 8945, 5.2.3).
+            // Sign with the client's time, so that the client can verify the reply despite the clock skew
+            // (RFC 8945, 5.2.3).
             signer.sign_with(out, request.time_s, code, other);
         }
         _ => append(
@@ -569,16 +571,16 @@ pub fn refuse(
     }
 }
 
-/// Whether a message may have a signature: a cheap look before [`find`].
+/// Whether a message may have a TSIG record. This is a cheap check to run before [`find`].
 #[must_use]
 pub fn may_be_signed(message: &[u8]) -> bool {
-    // EDNS alone is one additional record of type 41; a signature of type 250 is the last.
+    // A message whose only additional record is an OPT (type 41) is unsigned.
     match u16_at(message, 10) {
         None | Some(0) => false,
         Some(1) => {
             let question = message.get(HEADER..).and_then(crate::name::wire_len);
             let at = question.map(|length| HEADER + length + 4);
-            // An owner that is the root, and type OPT.
+            // The root name followed by type OPT.
             at.and_then(|at| message.get(at..at + 3)) != Some(&[0, 0, 41])
         }
         Some(_) => true,

@@ -1,5 +1,7 @@
-//! Names and values as people type them. Each is converted or refused, so that no address, URL or Unicode text is stored as
-//! a name that nobody queries. A character that is escaped with `\` is always taken literally.
+//! Parses names and values as users type them.
+//!
+//! Input is converted or rejected, so that an IP address, a URL or Unicode text is never stored as a name
+//! that no client would query. A character escaped with `\` is always taken literally.
 
 use std::net::IpAddr;
 
@@ -16,7 +18,7 @@ pub(crate) fn address(text: &str) -> Option<IpAddr> {
     text.trim_end_matches('.').trim_matches(['[', ']']).parse().ok()
 }
 
-/// Instance names of DNS-SD are free UTF-8 text (RFC 6763, 4.1.1).
+/// Whether `text` is a DNS-SD service instance name, whose first label is free UTF-8 text (RFC 6763, 4.1.1).
 pub(crate) fn is_service(text: &str) -> bool {
     let mut labels = text.split('.');
     let instance = labels.next().unwrap_or_default();
@@ -30,7 +32,7 @@ pub(crate) fn to_ascii(text: &str) -> Result<String, String> {
     })
 }
 
-/// The first unescaped character that belongs to a URL, a list or a sentence rather than to a name.
+/// Returns the first unescaped character that suggests a URL, a list or a sentence instead of a name.
 fn stray_character(text: &str) -> Option<char> {
     let mut characters = text.chars().peekable();
     let mut previous = '.';
@@ -47,10 +49,10 @@ fn stray_character(text: &str) -> Option<char> {
     None
 }
 
-/// Reads a fully qualified name. An internationalized one becomes its `xn--` form.
+/// Parses a fully qualified name. An internationalized name is converted to its `xn--` form.
 ///
 /// # Errors
-/// What is wrong, and what to write instead.
+/// A message that says what is wrong and what to write instead.
 pub fn name(text: &str) -> Result<DnsName, String> {
     if text.contains("://") {
         return Err("it is a URL; write only the host name".to_owned());
@@ -86,10 +88,11 @@ pub fn name(text: &str) -> Result<DnsName, String> {
     }
 }
 
-/// Reads the name of a zone. A network stands for its reverse zone, and `=2E` for the root, which a URL's path cannot name.
+/// Parses a zone name. A network means its reverse zone, and `=2E` means the root, because `.` cannot be a
+/// segment of a URL path.
 ///
 /// # Errors
-/// As [`name`], and for a network without a zone of its own.
+/// As for [`name`], and for a network that has no reverse zone of its own.
 pub fn zone(text: &str) -> Result<DnsName, String> {
     if text == "=2E" {
         return Ok(DnsName::root());
@@ -110,10 +113,11 @@ pub fn zone(text: &str) -> Result<DnsName, String> {
     network.zone().map_err(|error| error.to_string())
 }
 
-/// Reads the fully qualified owner of a record. In a reverse zone, an address stands for the name of its PTR record.
+/// Parses the fully qualified owner of a record. In a reverse zone, an IP address means the name of its PTR
+/// record.
 ///
 /// # Errors
-/// As [`name`].
+/// As for [`name`].
 pub fn owner(text: &str, apex: &DnsName) -> Result<DnsName, String> {
     let Some(address) = address(text).filter(|_| apex.is_reverse()) else {
         return name(text);
@@ -135,10 +139,10 @@ pub fn owner(text: &str, apex: &DnsName) -> Result<DnsName, String> {
     }
 }
 
-/// Checks the owner of a new record, to which a client may have appended the zone's name.
+/// Validates the owner of a new record, to which a client may have appended the zone's name.
 ///
 /// # Errors
-/// As [`owner`], and for an address in front of a reverse zone's name.
+/// As for [`owner`], and for an IP address followed by the name of a reverse zone.
 pub fn check_owner(text: &str, apex: &DnsName) -> Result<(), String> {
     let full = owner(text, apex)?.to_string();
     let relative = full.strip_suffix(&apex.to_string()).and_then(address);
@@ -151,24 +155,19 @@ pub fn check_owner(text: &str, apex: &DnsName) -> Result<(), String> {
     }
 }
 
-/// Reads one record's data, with the rules of [`name`] for the names in it.
-///
-/// # Errors
-/// [`TextError`].
+/// Parses one record's RDATA, applying the rules of [`name`] to the names in it.
 pub fn rdata(rtype: Rtype, data: &str) -> Result<Box<[u8]>, TextError> {
     let read = |token: &Token<'_>| Ok(name(token.raw)?.wire().to_vec());
     text::parse_with(rtype, data, Names::With(&read))
 }
 
-/// Reads a TTL in seconds, or with units as in a zone file.
-///
-/// # Errors
-/// What to write instead.
+/// Parses a TTL in seconds, or with units as in a zone file. The error is a syntax hint.
 pub fn ttl(text: &str) -> Result<u32, &'static str> {
     form::period(text.trim_start_matches('+')).ok_or("use seconds, or a duration such as 5m, 1h30m or 2d")
 }
 
-/// A name, or data that ends in one, with the slash of a classless reverse zone unescaped.
+/// Unescapes the slash of a classless reverse zone in a formatted name, or in RDATA that ends with such a
+/// name.
 #[must_use]
 pub fn readable(shown: &str) -> String {
     if shown.trim_end_matches('.').ends_with(IN_ADDR) && !shown.contains('"') {
@@ -221,7 +220,7 @@ mod tests {
             assert_eq!(shown(owner("192.0.2.5", &apex)), expected);
             assert!(check_owner(&readable(&format!("192.0.2.5.{apex}")), &apex).is_err());
         }
-        // Blocklists have such names, and four nibbles only look like an address.
+        // Blocklists use names that look like addresses, and so do four nibbles of an IPv6 reverse name.
         for apex in ["list.example", "8.b.d.0.1.0.0.2.ip6.arpa"] {
             check_owner(&format!("2.0.0.1.{apex}"), &zone(apex).unwrap()).unwrap();
         }

@@ -1,9 +1,9 @@
-//! Dynamic updates (RFC 2136): reading a message, checking its prerequisites, applying it to a name's records.
+//! Dynamic updates (RFC 2136): parses a message, checks its prerequisites and applies its changes.
 //!
 //! ```text
-//!   message ── Update::read ──> names it concerns ── (fetch what they hold) ── check, apply ──> what they hold then
+//!   message ── Update::read ──> affected names ── (caller fetches their records) ── check, apply ──> new records
 //! ```
-//! All errors are response codes, as the RFC has them. Nothing here decides who may change what.
+//! All errors are the response codes that the RFC specifies. The caller authorizes the update.
 
 use std::collections::BTreeMap;
 
@@ -21,9 +21,14 @@ const CLASS_IN: u16 = 1;
 const CLASS_NONE: u16 = 254;
 const CLASS_ANY: u16 = 255;
 
+// The sections of an update message (RFC 2136, 2).
+const ZONE_SECTION: usize = 0;
+const PREREQUISITE_SECTION: usize = 1;
+const UPDATE_SECTION: usize = 2;
+
 /// Response codes of updates (RFC 2136, 2.2).
 pub mod rcode {
-    /// Done.
+    /// The update succeeded.
     pub const NOERROR: u16 = 0;
     /// The message is malformed.
     pub const FORMERR: u16 = 1;
@@ -31,7 +36,7 @@ pub mod rcode {
     pub const SERVFAIL: u16 = 2;
     /// A name that must exist does not.
     pub const NXDOMAIN: u16 = 3;
-    /// Not allowed.
+    /// The update is not allowed.
     pub const REFUSED: u16 = 5;
     /// A name that must not exist does.
     pub const YXDOMAIN: u16 = 6;
@@ -39,38 +44,34 @@ pub mod rcode {
     pub const YXRRSET: u16 = 7;
     /// A record set that must exist does not.
     pub const NXRRSET: u16 = 8;
-    /// The zone is not served here, or nobody knows who asks.
+    /// The zone is not served here, or the client is not authenticated.
     pub const NOTAUTH: u16 = 9;
     /// A name is not in the zone.
     pub const NOTZONE: u16 = 10;
 }
 
-/// What must be so (RFC 2136, 2.4).
+/// A condition that must hold for the update to be applied (RFC 2136, 2.4).
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Prerequisite {
     NameInUse(DnsName),
     NameNotInUse(DnsName),
     SetExists(DnsName, Rtype),
     SetDoesNotExist(DnsName, Rtype),
-    /// With exactly these records.
+    /// The set exists and has exactly these records.
     SetIs(DnsName, Rtype, Vec<Box<[u8]>>),
 }
 
-/// What is to change (RFC 2136, 2.5).
+/// One operation of an update (RFC 2136, 2.5).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
     /// Add a record.
     Add {
-        /// Its name.
         name: DnsName,
-        /// Its type.
         rtype: Rtype,
-        /// Its time to live in seconds.
         ttl_s: u32,
-        /// Its data.
         rdata: Box<[u8]>,
     },
-    /// Delete all of a name.
+    /// Delete all records of a name.
     DeleteName(DnsName),
     /// Delete the records of a type.
     DeleteSet(DnsName, Rtype),
@@ -79,7 +80,7 @@ pub enum Change {
 }
 
 impl Change {
-    /// The name that it is about.
+    /// Returns the name that is changed.
     #[must_use]
     pub const fn name(&self) -> &DnsName {
         match self {
@@ -90,7 +91,7 @@ impl Change {
         }
     }
 
-    /// Its type, unless it is about all types.
+    /// Returns the affected type, or `None` if the change affects all types.
     #[must_use]
     pub const fn rtype(&self) -> Option<Rtype> {
         match self {
@@ -101,14 +102,13 @@ impl Change {
         }
     }
 
-    /// Whether it adds.
     #[must_use]
     pub const fn adds(&self) -> bool {
         matches!(self, Self::Add { .. })
     }
 }
 
-/// An update that is well-formed.
+/// A parsed, well-formed update message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Update {
     zone: DnsName,
@@ -123,17 +123,18 @@ pub fn is_update(message: &[u8]) -> bool {
 }
 
 impl Update {
-    /// Reads an update message.
+    /// Parses an update message.
     ///
     /// # Errors
-    /// The response code: FORMERR, NOTZONE, or REFUSED where it is larger than is taken.
+    /// The response code: FORMERR, NOTZONE, NOTAUTH for a class other than IN, or REFUSED if a section has
+    /// too many records.
     pub fn read(message: &[u8]) -> Result<Self, u16> {
         let mut reader = Reader::new(message);
         let too_many = |count| usize::from(count) > MAX_UPDATE_RECORDS;
-        if reader.count(0) != 1 {
+        if reader.count(ZONE_SECTION) != 1 {
             return Err(rcode::FORMERR);
         }
-        if too_many(reader.count(1)) || too_many(reader.count(2)) {
+        if too_many(reader.count(PREREQUISITE_SECTION)) || too_many(reader.count(UPDATE_SECTION)) {
             return Err(rcode::REFUSED);
         }
         let (zone, rtype, class) = reader.question().ok_or(rcode::FORMERR)?;
@@ -148,15 +149,15 @@ impl Update {
             prerequisites: Vec::new(),
             changes: Vec::new(),
         };
-        for _ in 0..reader.count(1) {
+        for _ in 0..reader.count(PREREQUISITE_SECTION) {
             let record = reader.record().ok_or(rcode::FORMERR)?;
             update.prerequisite(message, &record)?;
         }
-        for _ in 0..reader.count(2) {
+        for _ in 0..reader.count(UPDATE_SECTION) {
             let record = reader.record().ok_or(rcode::FORMERR)?;
             update.change(message, &record)?;
         }
-        for _ in 0..reader.count(3) {
+        for _ in 0..reader.additional_count() {
             reader.record().ok_or(rcode::FORMERR)?;
         }
         if reader.at() != message.len() {
@@ -165,7 +166,7 @@ impl Update {
         Ok(update)
     }
 
-    /// RFC 2136, 3.2.
+    /// Parses one record of the prerequisite section (RFC 2136, 3.2).
     fn prerequisite(&mut self, message: &[u8], record: &Record<'_>) -> Result<(), u16> {
         if record.ttl_s != 0 {
             return Err(rcode::FORMERR);
@@ -179,13 +180,13 @@ impl Update {
             (CLASS_NONE, rtype) if is_empty && is_data(rtype) => Prerequisite::SetDoesNotExist(name, rtype),
             (CLASS_IN, rtype) if is_data(rtype) => {
                 let rdata = data(message, record)?;
-                let known = self.prerequisites.iter_mut().find_map(|known| match known {
-                    Prerequisite::SetIs(owner, known, rdatas) if *owner == name && *known == rtype => {
+                let existing_rdatas = self.prerequisites.iter_mut().find_map(|existing| match existing {
+                    Prerequisite::SetIs(owner, set_type, rdatas) if *owner == name && *set_type == rtype => {
                         Some(rdatas)
                     }
                     _ => None,
                 });
-                if let Some(rdatas) = known {
+                if let Some(rdatas) = existing_rdatas {
                     rdatas.push(rdata);
                     return Ok(());
                 }
@@ -197,7 +198,7 @@ impl Update {
         Ok(())
     }
 
-    /// RFC 2136, 3.4.1.
+    /// Parses one record of the update section (RFC 2136, 3.4.1).
     fn change(&mut self, message: &[u8], record: &Record<'_>) -> Result<(), u16> {
         let name = self.inside(record)?;
         let is_bare = record.data.is_empty() && record.ttl_s == 0;
@@ -227,7 +228,6 @@ impl Update {
         }
     }
 
-    /// The zone that it names.
     #[must_use]
     pub fn zone(&self) -> &DnsName {
         &self.zone
@@ -239,7 +239,7 @@ impl Update {
         &self.changes
     }
 
-    /// All names that it looks at or changes, each once.
+    /// Returns the names in the prerequisites and changes, sorted and without duplicates.
     #[must_use]
     pub fn names(&self) -> Vec<&DnsName> {
         let looked_at = self.prerequisites.iter().map(|prerequisite| match prerequisite {
@@ -255,10 +255,10 @@ impl Update {
         names
     }
 
-    /// Checks the prerequisites against what names answer with (RFC 2136, 3.2.5).
+    /// Checks the prerequisites against the served records (RFC 2136, 3.2.5).
     ///
     /// # Errors
-    /// The response code of the first that does not hold.
+    /// The response code of the first prerequisite that fails.
     pub fn check(&self, served: impl Fn(&DnsName) -> Vec<RrSet>) -> Result<(), u16> {
         for prerequisite in &self.prerequisites {
             let set = |name, rtype| served(name).into_iter().find(|set| set.rtype() == rtype);
@@ -279,10 +279,11 @@ impl Update {
         Ok(())
     }
 
-    /// Applies the changes to what names hold (RFC 2136, 3.4.2): names that are absent from `held` hold nothing.
+    /// Applies the changes to `held`, the current records by name (RFC 2136, 3.4.2). A name that is absent
+    /// from the map has no records.
     ///
     /// # Errors
-    /// REFUSED where records cannot stand together in one set.
+    /// REFUSED if the resulting records do not form a valid record set. The map may then be partly updated.
     pub fn apply(&self, held: &mut BTreeMap<DnsName, Vec<RrSet>>) -> Result<(), u16> {
         for change in &self.changes {
             let sets = held.entry(change.name().clone()).or_default();
@@ -317,7 +318,7 @@ fn is_data(rtype: Rtype) -> bool {
 fn data(message: &[u8], record: &Record<'_>) -> Result<Box<[u8]>, u16> {
     let data = wire::data(message, record).ok_or(rcode::FORMERR)?;
     let data: Box<[u8]> = data.into();
-    // Proves that the data has its type's form.
+    // Validate the RDATA for its type.
     RrSet::new(record.rtype, 0, vec![data.clone()]).map_err(|_| rcode::FORMERR)?;
     Ok(data)
 }
@@ -325,7 +326,8 @@ fn data(message: &[u8], record: &Record<'_>) -> Result<Box<[u8]>, u16> {
 fn add(sets: &mut Vec<RrSet>, rtype: Rtype, ttl_s: u32, rdata: &[u8]) -> Result<(), u16> {
     let has_alias = sets.iter().any(|set| set.rtype() == Rtype::CNAME);
     let has_others = sets.iter().any(|set| set.rtype() != Rtype::CNAME);
-    // RFC 2136, 3.4.2.2: what cannot stand together is passed over in silence; so is an SOA whose serial is not newer.
+    // RFC 2136, 3.4.2.2: a record that conflicts with a CNAME is silently ignored, and so is an SOA whose
+    // serial is not newer.
     let passed_over = match rtype {
         Rtype::SOA => {
             let old = sets.iter().find(|set| set.rtype() == Rtype::SOA);
@@ -340,7 +342,7 @@ fn add(sets: &mut Vec<RrSet>, rtype: Rtype, ttl_s: u32, rdata: &[u8]) -> Result<
     }
     let old = sets.iter().position(|set| set.rtype() == rtype);
     let mut rdatas: Vec<Box<[u8]>> = match old {
-        // There is only one of these; the new one takes its place.
+        // These types allow only one record, so the new one replaces the old.
         Some(_) if matches!(rtype, Rtype::CNAME | Rtype::DNAME | Rtype::SOA) => Vec::new(),
         Some(at) => sets.get(at).map_or_else(Vec::new, |set| set.rdatas().to_vec()),
         None => Vec::new(),

@@ -1,4 +1,5 @@
-//! Reading whole messages: all records, names decompressed. For what is not an ordinary question.
+//! A general message parser that reads all records and decompresses names. Ordinary queries use the faster
+//! parser in `message`.
 
 use crate::{
     limits::{MAX_NAME, MAX_POINTERS},
@@ -14,15 +15,15 @@ pub(crate) struct Record<'m> {
     pub(crate) rtype: Rtype,
     pub(crate) class: u16,
     pub(crate) ttl_s: u32,
-    /// Its data as it stands in the message, names perhaps compressed.
+    /// The RDATA as it is in the message. Names in it may be compressed.
     pub(crate) data: &'m [u8],
-    /// Where the data starts in the message.
+    /// Offset of the RDATA in the message.
     pub(crate) data_at: usize,
-    /// Where the record starts in the message.
+    /// Offset of the record in the message.
     pub(crate) at: usize,
 }
 
-/// Reads a message from front to back. `None` anywhere: it is malformed.
+/// Reads a message sequentially. A method returns `None` if the message is malformed.
 pub(crate) struct Reader<'m> {
     message: &'m [u8],
     at: usize,
@@ -39,22 +40,38 @@ pub(crate) fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
 }
 
 impl<'m> Reader<'m> {
-    /// Behind the header.
+    /// Creates a reader positioned after the header.
     pub(crate) fn new(message: &'m [u8]) -> Self {
         Self { message, at: HEADER }
     }
 
-    /// Where reading stands.
+    /// Returns the current offset in the message.
     pub(crate) fn at(&self) -> usize {
         self.at
     }
 
-    /// A count of the header: 0 questions, 1 answers, 2 authorities, 3 additional.
+    /// Returns a section's record count from the header: 0 question, 1 answer, 2 authority, 3 additional.
     pub(crate) fn count(&self, section: usize) -> u16 {
         u16_at(self.message, 4 + 2 * section).unwrap_or(0)
     }
 
-    /// A question: name, type, class.
+    pub(crate) fn question_count(&self) -> u16 {
+        self.count(0)
+    }
+
+    pub(crate) fn answer_count(&self) -> u16 {
+        self.count(1)
+    }
+
+    pub(crate) fn authority_count(&self) -> u16 {
+        self.count(2)
+    }
+
+    pub(crate) fn additional_count(&self) -> u16 {
+        self.count(3)
+    }
+
+    /// Reads a question and returns its name, type and class.
     pub(crate) fn question(&mut self) -> Option<(DnsName, Rtype, u16)> {
         let (name, at) = name(self.message, self.at)?;
         let rtype = u16_at(self.message, at)?;
@@ -82,14 +99,14 @@ impl<'m> Reader<'m> {
     }
 }
 
-/// The name at a place, and the place behind it.
+/// Reads the name at offset `start`. Returns it in lower case, with the offset after it.
 pub(crate) fn name(message: &[u8], start: usize) -> Option<(DnsName, usize)> {
     let (wire, end) = written_name(message, start)?;
     Some((DnsName::from_wire(&wire).ok()?, end))
 }
 
-/// As [`name()`], with letters as they are. Pointers must point backwards, and there are at most [`MAX_POINTERS`] of
-/// them: the work is bounded whatever they say.
+/// Like [`name()`], but preserves case. Pointers must point backwards and at most [`MAX_POINTERS`] are
+/// followed, so the work is bounded for any input.
 fn written_name(message: &[u8], start: usize) -> Option<(Vec<u8>, usize)> {
     let mut wire = Vec::with_capacity(64);
     let mut at = start;
@@ -123,19 +140,23 @@ fn written_name(message: &[u8], start: usize) -> Option<(Vec<u8>, usize)> {
     }
 }
 
-/// How long a reply may be kept, in seconds (RFC 8484, 5.1): as long as each of its answers, or else as the SOA that says
-/// how long there is none.
+/// Returns how long a reply may be cached, in seconds (RFC 8484, 5.1): the lowest TTL of the answer section,
+/// or of the authority section (the SOA) if there are no answers.
 #[must_use]
 pub fn freshness(reply: &[u8]) -> u32 {
     let mut reader = Reader::new(reply);
     let mut read = || {
-        for _ in 0..reader.count(0) {
+        for _ in 0..reader.question_count() {
             reader.question()?;
         }
-        let answers = reader.count(1);
-        let from = if answers > 0 { answers } else { reader.count(2) };
+        let answers = reader.answer_count();
+        let record_count = if answers > 0 {
+            answers
+        } else {
+            reader.authority_count()
+        };
         let mut least = None;
-        for _ in 0..from {
+        for _ in 0..record_count {
             let ttl_s = reader.record()?.ttl_s;
             least = Some(least.map_or(ttl_s, |least: u32| least.min(ttl_s)));
         }
@@ -144,7 +165,8 @@ pub fn freshness(reply: &[u8]) -> u32 {
     read().unwrap_or(0)
 }
 
-/// Names in the data of types that some sender may compress (RFC 3597, 4): bytes before, names, bytes behind.
+/// For types whose RDATA names a sender may compress (RFC 3597, 4), returns the offset of the first name and
+/// the number of names.
 const fn names_in(rtype: Rtype) -> Option<(usize, usize)> {
     match rtype.0 {
         // NS, CNAME, PTR, DNAME and the mail types of RFC 1035.
@@ -158,7 +180,7 @@ const fn names_in(rtype: Rtype) -> Option<(usize, usize)> {
     }
 }
 
-/// A record's data with its names decompressed, letters as they are.
+/// Returns a record's RDATA with its names decompressed and their case preserved.
 pub(crate) fn data(message: &[u8], record: &Record<'_>) -> Option<Vec<u8>> {
     let Some((before, names)) = names_in(record.rtype) else {
         return Some(record.data.to_vec());

@@ -1,8 +1,8 @@
 //! Zone files: RFC 1035 section 5 with `$TTL` (RFC 2308), unknown types (RFC 3597), and BIND's `$GENERATE` and TTL rules.
 //!
-//! A file that BIND loads gives the same records here. The habits of other exporters are read as their authors meant them,
-//! each with a [`Note`]. Nothing in a file reaches outside: `$INCLUDE` refers only to texts that the caller supplies.
-//! Errors name line and column.
+//! A file that BIND loads yields the same records here. The quirks of other exporters are interpreted as
+//! intended, and each is reported in a [`Note`]. The parser never accesses the file system: `$INCLUDE` can
+//! refer only to texts that the caller supplies. Errors include the line and column.
 
 mod encoding;
 mod generate;
@@ -25,21 +25,21 @@ use crate::{
 pub use encoding::decode;
 pub use notes::{Note, NoteKind};
 
-/// Why a text is not a zone.
+/// An error in a zone file, with its position.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}line {line}, column {column}: {reason}", .file.as_ref().map(|file| format!("`{file}`, ")).unwrap_or_default())]
 pub struct ZoneFileError {
     /// The included file, as `$INCLUDE` names it; `None` for the main file.
     pub file: Option<String>,
-    /// Line, from 1.
+    /// The 1-based line number.
     pub line: usize,
-    /// Column in characters, from 1.
+    /// The 1-based column, in characters.
     pub column: usize,
-    /// What is wrong there, and what to do.
+    /// What is wrong and how to fix it.
     pub reason: String,
 }
 
-/// What is wrong, and at which byte of the text.
+/// A parse error at a byte offset, before it is converted to a line and column.
 #[derive(Debug)]
 pub(crate) struct Fault {
     pub(crate) at: usize,
@@ -59,7 +59,7 @@ impl Fault {
             .iter()
             .rposition(|byte| *byte == b'\n')
             .map_or(0, |at| at + 1);
-        // Bytes that go on with a character are none of their own.
+        // Count characters by skipping UTF-8 continuation bytes.
         let characters = before.iter().skip(start).filter(|byte| **byte & 0xc0 != 0x80);
         ZoneFileError {
             file: file.map(str::to_owned),
@@ -70,21 +70,21 @@ impl Fault {
     }
 }
 
-/// A whole zone.
+/// A complete zone, with an SOA.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ZoneFile {
     apex: DnsName,
     soa: RrSet,
-    /// All names with records; the SOA is not among them.
+    /// The records of each name, except the SOA.
     names: BTreeMap<DnsName, Vec<RrSet>>,
 }
 
 impl ZoneFile {
-    /// Reads a zone. `origin` is its name, and what names without a last dot lie below until `$ORIGIN` says
-    /// otherwise. The SOA must be there, and what must not stand together must not stand together.
+    /// Parses a zone file. `origin` is the zone's name, and the origin of relative names until a `$ORIGIN`
+    /// directive changes it.
     ///
     /// # Errors
-    /// [`ZoneFileError`] for the first thing that is wrong.
+    /// Returns the first error, including a missing SOA and records that cannot coexist at one name.
     pub fn read(text: &str, origin: &DnsName) -> Result<Self, ZoneFileError> {
         let contents = ZoneContents::read(text, origin, &BTreeMap::new(), &mut |_, _| Admission::Keep)?;
         let missing = || Fault::new(0, format!("`{origin}` has no SOA record")).locate(None, text);
@@ -95,7 +95,7 @@ impl ZoneFile {
         ))
     }
 
-    /// Makes a zone of record sets, as [`ZoneFile::write`] wants it.
+    /// Creates a zone from record sets, for use with [`ZoneFile::write`].
     #[must_use]
     pub fn new(apex: DnsName, soa: RrSet, names: BTreeMap<DnsName, Vec<RrSet>>) -> Self {
         Self { apex, soa, names }
@@ -107,22 +107,21 @@ impl ZoneFile {
         &self.apex
     }
 
-    /// Its SOA record.
     #[must_use]
     pub fn soa(&self) -> &RrSet {
         &self.soa
     }
 
-    /// Its other record sets by name.
+    /// The record sets other than the SOA, by name.
     #[must_use]
     pub fn names(&self) -> &BTreeMap<DnsName, Vec<RrSet>> {
         &self.names
     }
 
-    /// Puts the zone into a catalog.
+    /// Adds the zone to a catalog.
     ///
     /// # Errors
-    /// Never for a zone that was read: it has an SOA.
+    /// Fails only if the SOA set has another type, which cannot happen for a parsed zone.
     pub fn add_to(self, catalog: &mut Catalog) -> Result<(), RrSetError> {
         let Self { apex, soa, mut names } = self;
         let fixed = names.remove(&apex).unwrap_or_default();
@@ -133,7 +132,8 @@ impl ZoneFile {
         Ok(())
     }
 
-    /// The zone as a file: SOA first, names in order, one record a line, all names whole.
+    /// Formats the zone as a zone file: the SOA first, then the names in order, with one record per line and
+    /// absolute names.
     #[must_use]
     pub fn write(&self) -> String {
         let mut text = format!("$ORIGIN {}\n", readable(&self.apex.to_string()));
@@ -163,14 +163,14 @@ fn write_set(text: &mut String, name: &DnsName, set: &RrSet) {
     }
 }
 
-/// What the caller wants done with the records of a name and type.
+/// The caller's decision about the records of one name and type.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Admission {
-    /// Read them.
+    /// Accept the records.
     Keep,
-    /// Read them, with this warning in a [`Note`].
+    /// Accept the records, and add a [`Note`] with this warning.
     Warn(&'static str),
-    /// Leave them out, with this reason in a [`Note`].
+    /// Skip the records, and add a [`Note`] with this reason.
     Skip(&'static str),
     /// Refuse the file with this reason.
     Refuse(String),
@@ -191,10 +191,10 @@ pub fn is_generated_by_signer(apex: &DnsName, owner: &DnsName, rtype: Rtype) -> 
     }
 }
 
-/// The records of a file that may lack an SOA, as some hosters' exports do, and what the reader has to say about it.
+/// The records of a zone file and the parser's notes. The SOA is optional, because some DNS providers omit it
+/// from exports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ZoneContents {
-    /// The SOA.
     pub soa: Option<RrSet>,
     /// All other RRsets, sorted by type.
     pub names: BTreeMap<DnsName, Vec<RrSet>>,
@@ -203,10 +203,8 @@ pub struct ZoneContents {
 }
 
 impl ZoneContents {
-    /// Reads a zone file. `includes` has the text of each file that `$INCLUDE` may name.
-    ///
-    /// # Errors
-    /// [`ZoneFileError`] for the first error.
+    /// Parses a zone file and stops at the first error. `includes` has the text of each file that `$INCLUDE`
+    /// may name.
     pub fn read(
         text: &str,
         apex: &DnsName,
@@ -217,7 +215,8 @@ impl ZoneContents {
     }
 }
 
-/// The line and file name of each `$INCLUDE` before the first syntax error, which reading the zone reports.
+/// Returns the line number and file name of each `$INCLUDE`. Stops silently at a syntax error, which is
+/// reported when the zone is parsed.
 #[must_use]
 pub fn included_files(text: &str) -> Vec<(usize, String)> {
     let mut lexer = Lexer::new(text);

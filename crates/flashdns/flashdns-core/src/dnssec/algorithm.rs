@@ -1,5 +1,5 @@
-//! The change of a zone's algorithm, in the conservative order of RFC 6781, 4.1.4: every algorithm in a DNSKEY set that a
-//! resolver may hold signs all data that it may hold.
+//! Algorithm rollover, in the conservative order of RFC 6781, 4.1.4. Invariant: every algorithm in any DNSKEY
+//! set that a resolver may have cached signs all data that it may have cached.
 //!
 //! ```text
 //!  NewSignatures ── cached data has both ──> NewKeys ── the new DS is confirmed, ──> OldSignatures ── cached DNSKEY ──> done
@@ -12,14 +12,14 @@ use super::{
     roll::{Key, Keys, Phase, Role, RollError, Step, Timing},
 };
 
-/// How far an algorithm rollover is.
+/// The stage of an algorithm rollover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
     /// Both algorithms sign the data; only the old keys are published.
     NewSignatures,
-    /// Both are published.
+    /// The old and the new keys are published.
     NewKeys,
-    /// Both sign the data; only the new keys are published.
+    /// Both algorithms sign the data; only the new keys are published.
     OldSignatures,
 }
 
@@ -32,9 +32,8 @@ pub struct Rollover {
     pub zsk: u16,
     /// Tag of the old key that signs the data.
     pub old_signer: u16,
-    /// How far it is.
     pub stage: Stage,
-    /// Since when, in seconds since 1970.
+    /// When the stage began, in Unix seconds.
     pub since_s: u64,
 }
 
@@ -45,10 +44,10 @@ impl Rollover {
 }
 
 impl Keys {
-    /// Whether an algorithm rollover may start.
+    /// Checks whether an algorithm rollover may start.
     ///
     /// # Errors
-    /// [`RollError`] when another rollover has not ended.
+    /// Fails while another rollover is in progress or the zone is being unsigned.
     pub fn may_roll_algorithm(&self) -> Result<(), RollError> {
         match self.may_roll(Role::Ksk).and_then(|()| self.may_roll(Role::Zsk)) {
             Err(RollError::Running) => Err(RollError::Unsettled),
@@ -56,10 +55,10 @@ impl Keys {
         }
     }
 
-    /// Starts an algorithm rollover with two keys that were made for it.
+    /// Starts an algorithm rollover to the new keys with the tags `ksk` and `zsk`.
     ///
     /// # Errors
-    /// [`RollError`] when another rollover has not ended.
+    /// As for [`Self::may_roll_algorithm`].
     pub fn roll_algorithm(&mut self, ksk: u16, zsk: u16, now_s: u64) -> Result<(), RollError> {
         self.may_roll_algorithm()?;
         let old_signer = self.data_signer().ok_or(RollError::Unsettled)?;
@@ -75,10 +74,10 @@ impl Keys {
         Ok(())
     }
 
-    /// Ends an algorithm rollover whose new keys were never published, and removes them.
+    /// Cancels an algorithm rollover whose new keys have not been published, and removes those keys.
     ///
     /// # Errors
-    /// [`RollError::Algorithm`] when it is further on.
+    /// [`RollError::Algorithm`] if no rollover is in its first stage.
     pub fn cancel_algorithm(&mut self) -> Result<(), RollError> {
         let rollover = self
             .algorithm
@@ -88,7 +87,7 @@ impl Keys {
         Ok(())
     }
 
-    /// Whether a key is in the DNSKEY set. Each KSK that is signs that set.
+    /// Whether a key is in the DNSKEY set. Every published KSK signs that set.
     #[must_use]
     pub fn is_published(&self, key: &Key) -> bool {
         self.algorithm.is_none_or(|rollover| match rollover.stage {
@@ -107,7 +106,8 @@ impl Keys {
         }
     }
 
-    /// The next step of the algorithm rollover, and when it is due. `None`: there is none, or it waits for the DS.
+    /// Returns the next step of the algorithm rollover and the time at which it is due. Returns `None` if
+    /// there is no rollover, or if it is waiting for the DS to be confirmed.
     #[must_use]
     pub fn next_stage(&self, timing: &Timing) -> Option<(Step, u64)> {
         let rollover = self.algorithm?;

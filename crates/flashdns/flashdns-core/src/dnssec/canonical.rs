@@ -4,7 +4,8 @@ use crate::{name, rr::Rtype};
 
 const CLASS_IN: [u8; 2] = [0, 1];
 
-/// A record's data with the names in lower case that RFC 4034, 6.2 names. The other types keep their letters.
+/// Returns RDATA in canonical form: names are lower-cased for the types that RFC 4034, 6.2, lists. Other
+/// types are unchanged.
 pub(crate) fn rdata(rtype: Rtype, rdata: &[u8]) -> Vec<u8> {
     let mut data = rdata.to_vec();
     let Some(mut at) = first_name(rtype, rdata) else {
@@ -14,7 +15,7 @@ pub(crate) fn rdata(rtype: Rtype, rdata: &[u8]) -> Vec<u8> {
         let Some(length) = data.get(at..).and_then(name::wire_len) else {
             break;
         };
-        // Lengths of labels are below the letters.
+        // Label lengths are at most 63, so lower-casing does not change them.
         if let Some(name) = data.get_mut(at..at + length) {
             name.make_ascii_lowercase();
         }
@@ -23,7 +24,7 @@ pub(crate) fn rdata(rtype: Rtype, rdata: &[u8]) -> Vec<u8> {
     data
 }
 
-/// Names that follow each other in the data.
+/// Returns the number of consecutive names in a type's RDATA.
 const fn names(rtype: Rtype) -> usize {
     match rtype.0 {
         // SOA, MINFO, RP, PX.
@@ -32,7 +33,7 @@ const fn names(rtype: Rtype) -> usize {
     }
 }
 
-/// Where the first name starts in the data of the types whose names go into lower case.
+/// Returns the offset of the first name in the RDATA, for types whose names are lower-cased.
 fn first_name(rtype: Rtype, rdata: &[u8]) -> Option<usize> {
     match rtype.0 {
         // NS, MD, MF, CNAME, SOA, MB, MG, MR, PTR, MINFO, RP, DNAME.
@@ -53,7 +54,7 @@ fn first_name(rtype: Rtype, rdata: &[u8]) -> Option<usize> {
     }
 }
 
-/// The records of a set as they are signed; `owner` in lower case.
+/// Encodes a record set in the form that is signed. `owner` must be lower case.
 pub(crate) fn set<'d>(
     owner: &[u8],
     rtype: Rtype,
@@ -76,7 +77,7 @@ pub(crate) fn set<'d>(
     set
 }
 
-/// Labels of a name without the root and without a leading asterisk (RFC 4034, 3.1.3).
+/// Counts a name's labels for an RRSIG, excluding the root and a leading asterisk (RFC 4034, 3.1.3).
 pub(crate) fn labels(owner: &[u8]) -> u8 {
     let mut count = 0;
     let mut rest = owner;
@@ -87,10 +88,12 @@ pub(crate) fn labels(owner: &[u8]) -> u8 {
     count - u8::from(owner.starts_with(b"\x01*"))
 }
 
-/// Bytes that sort as lower-case names do (RFC 4034, 6.1): label by label from the root.
+/// Returns a key whose byte order is the canonical order of lower-case names (RFC 4034, 6.1): label by label
+/// from the root.
 pub(crate) fn sort_key(mut name: &[u8]) -> Vec<u8> {
     let mut key = Vec::with_capacity(name.len() + 4);
-    // Built backwards. A label ends in 0; the bytes 0 and 1 in it become 1 0 and 1 1.
+    // The key is built backwards and reversed. Each label is terminated by 0, and the bytes 0 and 1 within a
+    // label are escaped as 1 0 and 1 1.
     while let Some(behind) = name::parent(name) {
         key.push(0);
         for &byte in name.get(1..name.len() - behind.len()).unwrap_or(&[]).iter().rev() {

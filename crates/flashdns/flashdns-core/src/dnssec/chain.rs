@@ -1,4 +1,4 @@
-//! The order of a zone's NSEC or NSEC3 records. Clones share what has not changed.
+//! An ordered index of a zone's NSEC or NSEC3 records. Clones share unchanged parts.
 
 use std::sync::Arc;
 
@@ -7,10 +7,12 @@ use imbl::OrdMap;
 use super::{canonical, nsec3};
 use crate::{name::parent, node::Node, rr::Rtype, tree::Snapshot};
 
-/// A position in a chain: the sort key of an owner name without its zone. Most comparisons end within `head`.
+/// A position in a chain: the sort key of an owner name without the zone's apex. Most comparisons are decided
+/// by `head` alone.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Position {
-    /// The first 16 bytes, padded with zeros. No label's key starts with a zero.
+    /// The first 16 bytes, padded with zeros. The padding is unambiguous, because no label's key starts with
+    /// a zero.
     head: (u64, u64),
     rest: Box<[u8]>,
 }
@@ -26,7 +28,7 @@ impl Position {
         }
     }
 
-    /// In an NSEC3 chain: the first label of the owner name, with its length.
+    /// For an NSEC3 chain, returns the hashed first label of the owner name, with its length byte.
     pub(crate) fn label(&self) -> Vec<u8> {
         [
             &[32][..],
@@ -38,10 +40,10 @@ impl Position {
     }
 }
 
-/// For each position, the name whose row in the tree has the record.
+/// Maps each position in the chain to the name whose row in the tree holds the NSEC or NSEC3 record.
 #[derive(Clone, Debug)]
 pub(crate) struct Chain {
-    /// `None`: the zone uses NSEC.
+    /// The NSEC3 parameters, or `None` if the zone uses NSEC.
     pub(crate) nsec3: Option<nsec3::Params>,
     apex_key_length: usize,
     links: OrdMap<Position, Arc<[u8]>>,
@@ -56,7 +58,8 @@ impl Chain {
         }
     }
 
-    /// The empty chain of a zone that its primary has signed; `None`: it is not signed.
+    /// Creates an empty chain with the parameters of a presigned zone. Returns `None` if the zone is not
+    /// signed.
     fn empty_for(tree: &Snapshot, apex: &[u8]) -> Option<Self> {
         let top = tree.node(apex)?;
         top.set(Rtype::RRSIG)?;
@@ -67,12 +70,13 @@ impl Chain {
         ))
     }
 
-    /// Indexes the tree of a secondary zone; `None`: it is not signed.
+    /// Indexes the tree of a secondary zone. Returns `None` if the zone is not signed.
     pub(crate) fn of(tree: &Snapshot, apex: &[u8]) -> Option<Self> {
         Some(Self::empty_for(tree, apex)?.index(tree, apex, tree.nodes().map(Node::name)))
     }
 
-    /// As [`Self::of`], for a tree that differs from this chain's only at the names `changed`.
+    /// Like [`Self::of`], but incremental: `tree` differs from the previously indexed tree only at the
+    /// `changed` names.
     pub(crate) fn follow<'n>(
         &self,
         tree: &Snapshot,
@@ -104,7 +108,7 @@ impl Chain {
         self.nsec3.as_ref().map_or(Rtype::NSEC, |_| Rtype::NSEC3)
     }
 
-    /// The position of a lower-case name of the zone.
+    /// Returns the position of a lower-case name of the zone.
     pub(crate) fn position(&self, name: &[u8]) -> Position {
         match &self.nsec3 {
             None => Position::new(
@@ -116,7 +120,7 @@ impl Chain {
         }
     }
 
-    /// Adds a link or (`None`) removes it. Returns whether the order changed.
+    /// Adds a link, or removes it if `name` is `None`. Returns whether the set of positions changed.
     pub(crate) fn set(&mut self, position: Position, name: Option<&[u8]>) -> bool {
         match name {
             Some(name) => self.links.insert(position, name.into()).is_none(),
@@ -124,7 +128,8 @@ impl Chain {
         }
     }
 
-    /// The link that matches a name (`true`) or covers it (`false`). The last one covers what sorts before the first.
+    /// Finds the link that matches or covers a name. The boolean is true for an exact match. The last link
+    /// also covers names that sort before the first.
     pub(crate) fn find(&self, name: &[u8]) -> Option<(&Position, &[u8], bool)> {
         let position = self.position(name);
         let (found, name) = self
@@ -134,11 +139,13 @@ impl Chain {
         Some((found, name, *found == position))
     }
 
+    /// Returns the name of the link before `position`, wrapping around at the start.
     pub(crate) fn before(&self, position: &Position) -> Option<&[u8]> {
         let found = self.links.range(..position.clone()).next_back();
         Some(found.or_else(|| self.links.iter().next_back())?.1)
     }
 
+    /// Returns the name of the link after `position`, wrapping around at the end.
     pub(crate) fn after(&self, position: &Position) -> Option<&[u8]> {
         let found = self
             .links

@@ -1,5 +1,5 @@
-//! NXDOMAIN proofs made for one query: minimally covering NSEC records (RFC 4470) and their NSEC3 counterpart (RFC 7129,
-//! appendix B). They need no ordered index of the zone, and they reveal no other name.
+//! NXDOMAIN proofs that are generated per query: minimally covering NSEC records (RFC 4470) and their NSEC3
+//! counterpart (RFC 7129, appendix B). They need no ordered index of the zone, and they reveal no other name.
 
 use super::{Denial, Zone, denial, nsec3, presigned::next_closer};
 use crate::{
@@ -11,13 +11,14 @@ use crate::{
     rr::Rtype,
 };
 
-/// The label before `label` in canonical order that has at most `room` bytes; empty: there is none.
+/// Returns the label of at most `room` bytes that immediately precedes `label` in canonical order, or an
+/// empty label if there is none.
 fn previous_label(label: &[u8], room: usize) -> Vec<u8> {
     let mut previous = label.to_vec();
     match previous.pop() {
         None | Some(0) => {}
         Some(last) => {
-            // Capitals sort as small letters, which come later.
+            // Skip the upper-case letters, which sort as their lower-case forms.
             previous.push(if last == b'[' { b'@' } else { last - 1 });
             previous.resize(room.min(MAX_LABEL), u8::MAX);
         }
@@ -25,7 +26,7 @@ fn previous_label(label: &[u8], room: usize) -> Vec<u8> {
     previous
 }
 
-/// A label in wire format; nothing for an empty one.
+/// Returns a label in wire format, or no bytes for an empty label.
 fn with_length(label: &[u8]) -> Vec<u8> {
     match u8::try_from(label.len()) {
         Ok(0) | Err(_) => Vec::new(),
@@ -71,7 +72,7 @@ impl<'a> Responder<'_, 'a> {
         self.put_denial(step, (&nsec3::label(&hash), step.apex), Rtype::NSEC3, &data, zone)
     }
 
-    /// The types for the NSEC record of any lower-case name in the zone.
+    /// Returns the NSEC types of any lower-case name in the zone.
     fn types_of(&self, step: &Step<'a>, name: &[u8]) -> Vec<u16> {
         let Some(node) = self.snapshot.walk_as(self.guest, name).exact else {
             return vec![Rtype::RRSIG.0, Rtype::NSEC.0];
@@ -90,7 +91,8 @@ impl<'a> Responder<'_, 'a> {
         let label = name.get(1..name.len() - encloser.len()).unwrap_or(&[]);
         let mut prefix = with_length(&previous_label(label, MAX_NAME - encloser.len() - 1));
         let mut owner = [&prefix[..], encloser].concat();
-        // If that sibling exists, the record must start behind its descendants, or it would deny them.
+        // If the preceding sibling has descendants, the record must start after them, or it would deny their
+        // existence.
         let sibling = self.snapshot.walk_as(self.guest, &owner).exact;
         if !prefix.is_empty()
             && sibling.is_some_and(|node| node.children() > 0 && !node.has_servers() && !node.redirects())
@@ -104,7 +106,8 @@ impl<'a> Responder<'_, 'a> {
         self.put_denial(step, (&prefix, step.walk.encloser), Rtype::NSEC, &data, zone)
     }
 
-    /// Writes a signed record whose owner is some labels in front of the suffix of the query name at an offset.
+    /// Writes and signs a denial record. Its owner is `prefix` followed by the part of the step's name from
+    /// the given offset.
     fn put_denial(
         &mut self,
         step: &Step<'a>,

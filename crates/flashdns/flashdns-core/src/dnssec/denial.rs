@@ -1,8 +1,8 @@
-//! "There is no such name" and "there is no such type", said in one NSEC record made for the question
-//! (compact denial, RFC 9824).
+//! Compact denial of existence (RFC 9824): one NSEC record, generated per query, proves both NXDOMAIN and
+//! NODATA.
 //!
-//! The record's owner is the name asked for, and the next name is the first that could stand behind it: it says
-//! nothing of any other name, so a zone cannot be walked, and nothing has to be searched for.
+//! The record's owner is the query name, and its next name is the immediate successor. It says nothing about
+//! any other name, so the zone cannot be walked and no search is needed.
 
 use crate::{
     limits::{MAX_LABEL, MAX_NAME},
@@ -10,10 +10,10 @@ use crate::{
     rr::Rtype,
 };
 
-/// The first name behind `owner` (lower case) in canonical order that could stand in the zone.
+/// Returns the immediate successor of the lower-case name `owner` in canonical order, within the zone.
 ///
-/// That is its child `\000`. Where that is too long: whatever begins with `owner` is too long as well, and the first
-/// name that does not is looked for (RFC 4471, 3.1.2 and 3.2.2, the other way round).
+/// This is normally its child `\000`. If that would be too long, `owner` can have no descendants, and the
+/// successor is the first name after its subtree (the inverse of RFC 4471, 3.1.2 and 3.2.2).
 pub(crate) fn next(owner: &[u8], apex: &[u8]) -> Vec<u8> {
     if owner.len() + 2 <= MAX_NAME {
         return [b"\x01\0", owner].concat();
@@ -21,7 +21,8 @@ pub(crate) fn next(owner: &[u8], apex: &[u8]) -> Vec<u8> {
     behind(owner, apex)
 }
 
-/// The first name behind `owner` and all that lies below it.
+/// Returns the first possible name after `owner` and all of its descendants. Wraps around to `apex` if there
+/// is none.
 pub(crate) fn behind(owner: &[u8], apex: &[u8]) -> Vec<u8> {
     let mut at = owner;
     while at.len() > apex.len() {
@@ -37,7 +38,8 @@ pub(crate) fn behind(owner: &[u8], apex: &[u8]) -> Vec<u8> {
     apex.to_vec()
 }
 
-/// The first label behind one that has at most `room` bytes; `None`: there is none.
+/// Returns the label of at most `room` bytes that immediately follows `label` in canonical order, if there is
+/// one.
 fn next_label(label: &[u8], room: usize) -> Option<Vec<u8>> {
     let mut next = label.to_vec();
     if next.len() < room.min(MAX_LABEL) {
@@ -47,7 +49,7 @@ fn next_label(label: &[u8], room: usize) -> Option<Vec<u8>> {
     while let Some(last) = next.pop() {
         let last = match last {
             255 => continue,
-            // Capitals sort as small letters, which stand further on.
+            // Skip the upper-case letters, which sort as their lower-case forms.
             b'@' => b'[',
             other => other + 1,
         };
@@ -57,7 +59,7 @@ fn next_label(label: &[u8], room: usize) -> Option<Vec<u8>> {
     None
 }
 
-/// The data of an NSEC record: next name and types, which need not be sorted.
+/// Encodes NSEC RDATA: the next name and the type bitmap. `types` need not be sorted.
 pub(crate) fn nsec(next: &[u8], types: &mut Vec<u16>) -> Vec<u8> {
     types.sort_unstable();
     types.dedup();
@@ -84,13 +86,14 @@ pub(crate) fn nsec(next: &[u8], types: &mut Vec<u16>) -> Vec<u8> {
     data
 }
 
-/// Types that signing itself brings: what is stored of them does not count.
+/// Whether signing generates records of this type. Stored records of such a type are ignored in a zone that
+/// is signed here.
 pub(crate) fn is_made(rtype: Rtype) -> bool {
     matches!(rtype, Rtype::RRSIG | Rtype::NSEC | Rtype::NSEC3)
 }
 
-/// Turns the types of a name's NSEC record into those of its NSEC3 record, which lies at another name: an empty
-/// non-terminal or an unsigned delegation has no signature then.
+/// Converts the types of a name's NSEC record into those of its NSEC3 record. The NSEC3 record has a
+/// different owner, so an empty non-terminal or an unsigned delegation has no RRSIG.
 pub(crate) fn hashed_types(types: &mut Vec<u16>) {
     types.retain(|rtype| !is_made(Rtype(*rtype)));
     if types.iter().any(|rtype| *rtype != Rtype::NS.0) {
@@ -98,7 +101,8 @@ pub(crate) fn hashed_types(types: &mut Vec<u16>) {
     }
 }
 
-/// How long a denial may be cached: the SOA's TTL or its last field (RFC 2308, 5; RFC 9077).
+/// Returns how long a denial may be cached: the lower of the SOA's TTL and its MINIMUM field (RFC 2308, 5;
+/// RFC 9077).
 pub(crate) fn negative_ttl(ttl_s: u32, soa: &[u8]) -> u32 {
     ttl_s.min(soa.last_chunk().map_or(0, |bytes| u32::from_be_bytes(*bytes)))
 }
@@ -109,13 +113,14 @@ mod tests {
     use crate::dnssec::canonical::order;
     use std::cmp::Ordering;
 
+    /// Builds a name from the label `first` and `rest` bytes of filler labels.
     fn long(first: &[u8], rest: usize) -> Vec<u8> {
-        // Labels of 62 bytes and what is left, then `first` in front.
+        // Filler labels have 62 bytes, except at the end.
         let mut name = vec![u8::try_from(first.len()).unwrap()];
         name.extend(first);
         let mut left = rest;
         while left > 0 {
-            // Never so that a single byte is left.
+            // Never leave a single byte, which is too short for a label.
             let label = if left == 64 { 31 } else { left.min(63) - 1 };
             name.push(u8::try_from(label).unwrap());
             name.extend(vec![b'x'; label]);
@@ -144,7 +149,7 @@ mod tests {
             assert_eq!(order(&name, &next), Ordering::Less);
             assert_eq!(next.to_ascii_lowercase(), next);
         }
-        // Behind the last name that a zone can have there is only its top again.
+        // The successor of the last possible name of a zone wraps around to the apex.
         let apex = b"\x02zz\0";
         let mut last = Vec::new();
         for label in [63, 63, 63, 57] {

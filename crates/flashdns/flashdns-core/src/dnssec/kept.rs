@@ -1,5 +1,7 @@
-//! Finds the signatures that were made ahead of a query (see `render`). They may lag behind the zone, so one is used only if it
-//! is for the very records that are answered. Anything else is signed online.
+//! Looks up the signatures that were computed in advance (see `render`).
+//!
+//! They may lag behind the zone, so a signature is used only if it covers exactly the records in the
+//! response. Everything else is signed online.
 
 use super::{
     BEHIND_S, LEFT_S, Zone,
@@ -22,7 +24,7 @@ impl<'a> Responder<'_, 'a> {
         self.rendered.iter().find(|rendered| rendered.has_keys_of(zone))
     }
 
-    /// The chain that proves nonexistence; `None`: proofs are made for the query.
+    /// Returns the chain for proofs of nonexistence, or `None` if proofs are generated per query.
     pub(crate) fn links(&self, signing: Signing<'a>) -> Option<Links<'a>> {
         match signing {
             Signing::Stored(chain) => Some((chain, self.snapshot)),
@@ -33,7 +35,8 @@ impl<'a> Responder<'_, 'a> {
         }
     }
 
-    /// The row of a lower-case name, if it has valid signatures of a set that `is_same`.
+    /// Returns the precomputed row of a lower-case name, if its signature for `rtype` has enough validity
+    /// left and `is_same` accepts the signed set.
     fn kept(
         &self,
         zone: &Zone,
@@ -53,7 +56,8 @@ impl<'a> Responder<'_, 'a> {
         (is_valid && is_same(node.set(rtype)?)).then_some(node)
     }
 
-    /// The row with the signatures of a set that `owner` has itself or through a wildcard.
+    /// Returns the precomputed row with the signatures of a set that `owner` has directly or through a
+    /// wildcard.
     pub(crate) fn kept_set(
         &mut self,
         zone: &'a Zone,
@@ -65,21 +69,23 @@ impl<'a> Responder<'_, 'a> {
         let lower = lower.get_mut(..owner.len())?;
         lower.copy_from_slice(owner);
         lower.make_ascii_lowercase();
-        if let Some(node) = self.kept(zone, lower, set.rtype, |kept| kept == set) {
+        if let Some(node) = self.kept(zone, lower, set.rtype, |signed| signed == set) {
             return Some(node);
         }
-        // A wildcard's signature needs the proof that the name does not exist.
+        // A wildcard's signature can be used only together with a proof that the name itself does not exist.
         self.links(Signing::Online(zone))
             .filter(|_| section == Section::Answer)?;
         let step = self.step(owner).filter(|step| step.walk.exact.is_none())?;
-        let node = self.kept(zone, self.wildcard(&step)?.name(), set.rtype, |kept| kept == set)?;
+        let node = self.kept(zone, self.wildcard(&step)?.name(), set.rtype, |signed| {
+            signed == set
+        })?;
         self.expanded.push(owner);
         Some(node)
     }
 
-    /// The row with the signatures of the SOA that has this data.
+    /// Returns the precomputed row with the signatures of the SOA that has this TTL and RDATA.
     pub(crate) fn kept_soa(&self, zone: &Zone, ttl_s: u32, data: &[u8]) -> Option<Node<'a>> {
-        let is_same = |kept: Set<'a>| kept.ttl_s == ttl_s && kept.rdatas().next() == Some(data);
+        let is_same = |signed: Set<'a>| signed.ttl_s == ttl_s && signed.rdatas().next() == Some(data);
         self.kept(zone, zone.apex().wire(), Rtype::SOA, is_same)
     }
 }

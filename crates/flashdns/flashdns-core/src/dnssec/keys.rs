@@ -1,4 +1,4 @@
-//! DNSKEY, DS, CDS and CDNSKEY.
+//! Builds and inspects DNSKEY, DS, CDS and CDNSKEY records.
 
 use aws_lc_rs::digest::{SHA256, digest};
 
@@ -8,24 +8,25 @@ use crate::{
     rr::{RrSet, RrSetError, Rtype},
 };
 
-/// A key that signs a zone's data.
+/// DNSKEY flags of a zone-signing key: the Zone Key bit.
 const ZONE: u16 = 256;
-/// A key that the parent refers to.
+/// DNSKEY flags of a key-signing key: the Zone Key and Secure Entry Point bits.
 const SECURE_ENTRY: u16 = 257;
-/// DNSSEC (RFC 4034, 2.1.2).
+/// The DNSKEY protocol field, which is always 3 (RFC 4034, 2.1.2).
 const PROTOCOL: u8 = 3;
-/// SHA-256 (RFC 4509).
+/// The DS digest type of SHA-256 (RFC 4509).
 const DIGEST: u8 = 2;
-/// Bytes of a public key: both coordinates.
+/// Length of a P-256 public key, which consists of both coordinates.
 pub const PUBLIC: usize = 64;
 
-/// The data of a DNSKEY record. `is_entry`: the parent's DS refers to it.
+/// Builds DNSKEY RDATA for the default algorithm. `is_entry` sets the Secure Entry Point flag, for a key that
+/// the parent's DS refers to.
 #[must_use]
 pub fn dnskey(is_entry: bool, public: &[u8; PUBLIC]) -> Box<[u8]> {
     dnskey_of(is_entry, ALGORITHM, public)
 }
 
-/// As [`dnskey`], for a key of any algorithm.
+/// Like [`dnskey`], for a key of any algorithm.
 #[must_use]
 pub fn dnskey_of(is_entry: bool, algorithm: u8, public: &[u8]) -> Box<[u8]> {
     let flags = if is_entry { SECURE_ENTRY } else { ZONE };
@@ -34,19 +35,19 @@ pub fn dnskey_of(is_entry: bool, algorithm: u8, public: &[u8]) -> Box<[u8]> {
         .into()
 }
 
-/// The algorithm in the data of a DNSKEY record.
+/// Returns the algorithm field of DNSKEY RDATA.
 #[must_use]
 pub fn algorithm(dnskey: &[u8]) -> u8 {
     dnskey.get(3).copied().unwrap_or(0)
 }
 
-/// Whether the data of a DNSKEY record has the flag of a key that the parent refers to.
+/// Whether DNSKEY RDATA has the Secure Entry Point flag.
 #[must_use]
 pub fn is_entry(dnskey: &[u8]) -> bool {
     dnskey.get(1).is_some_and(|flags| flags & 1 != 0)
 }
 
-/// A key's tag (RFC 4034, appendix B).
+/// Computes a key's tag (RFC 4034, appendix B).
 #[must_use]
 pub fn tag(dnskey: &[u8]) -> u16 {
     let sum = dnskey.iter().enumerate().fold(0_u32, |sum, (at, byte)| {
@@ -57,7 +58,7 @@ pub fn tag(dnskey: &[u8]) -> u16 {
     u16::from_be_bytes([a, b])
 }
 
-/// The data of the DS record that the parent shall have for a key (RFC 4034, 5.1; SHA-256).
+/// Builds the RDATA of the DS record that the parent zone should publish for a key (RFC 4034, 5.1; SHA-256).
 #[must_use]
 pub fn ds(zone: &DnsName, dnskey: &[u8]) -> Box<[u8]> {
     let digest = digest(&SHA256, &[zone.wire(), dnskey].concat());
@@ -70,19 +71,19 @@ pub fn ds(zone: &DnsName, dnskey: &[u8]) -> Box<[u8]> {
     .into()
 }
 
-/// What the parent shall refer to (RFC 7344, RFC 8078).
+/// What the zone's CDS and CDNSKEY records request from the parent zone (RFC 7344, RFC 8078).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Wanted {
-    /// Nothing is said.
+    /// No CDS or CDNSKEY is published.
     Silence,
-    /// These keys, by their DNSKEYs' data.
+    /// Request DS records for these keys, given as DNSKEY RDATA.
     Keys(Vec<Box<[u8]>>),
-    /// No key any more: the zone is about to be signed no longer.
+    /// Request removal of all DS records, because the zone is being unsigned.
     Nothing,
 }
 
 impl Wanted {
-    /// The CDS and CDNSKEY that say so.
+    /// Builds the CDS and CDNSKEY sets for this request.
     pub(super) fn records(&self, zone: &DnsName) -> Result<Vec<RrSet>, RrSetError> {
         let (cds, cdnskeys) = match self {
             Self::Silence => return Ok(Vec::new()),

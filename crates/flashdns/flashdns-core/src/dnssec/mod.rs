@@ -1,13 +1,14 @@
-//! DNSSEC (RFC 4033 to 4035): which zones are signed, with which keys, and the signatures themselves.
+//! DNSSEC signing (RFC 4033 to 4035): the signed zones, their keys, and the creation of signatures.
 //!
 //! ```text
-//!   Snapshot ── zones ──> Zone (keys; or broken: nothing is signed, and so nothing is answered)
+//!   Snapshot ── zones ──> Zone (its keys; without usable keys, queries that need signatures fail)
 //!   record set ── canonical form ── data ── Signer::sign ──> RRSIG
 //! ```
-//! A zone's signatures are made ahead and kept (`crate::render`, `kept`). What depends on the query, such as a compact denial,
-//! and what has just changed is signed online.
+//! A zone's signatures are computed in advance and cached (see `crate::render` and `precomputed`). Records
+//! that depend on the query, such as a compact denial, and records that have just changed are signed online.
 //!
-//! It does not know private keys ([`Signer`] has them), the clock, or how long keys live ([`roll`] does).
+//! This module has no access to private keys, which are behind [`Signer`], or to a clock. Key lifetimes are
+//! handled in [`roll`].
 
 pub mod algorithm;
 pub(crate) mod canonical;
@@ -34,29 +35,31 @@ use crate::{
 
 /// The algorithm of new zones: ECDSA Curve P-256 with SHA-256 (RFC 6605).
 pub const ALGORITHM: u8 = 13;
-/// Bytes of its signatures.
+/// Length of a signature of that algorithm, in bytes.
 pub const SIGNATURE: usize = 64;
-/// An online signature, and a share of the kept ones, is replaced this often, in seconds.
+/// How often an online signature, and a share of the precomputed ones, is renewed, in seconds.
 pub const PERIOD_S: u64 = 86_400;
-/// Signatures are good this long at least, in seconds.
+/// Minimum remaining validity of a served signature, in seconds.
 pub const LEFT_S: u64 = 7 * 86_400;
-/// Signatures are good from this long ago at least, for validators whose clock is behind, in seconds.
+/// Minimum backdating of a signature's inception, in seconds, for validators whose clock is behind.
 pub const BEHIND_S: u64 = 3600;
-/// Longest that a validator may hold a signature, in seconds: resolvers cap TTLs at seven days (RFC 8767, 4).
+/// Longest time for which a validator may cache a signature, in seconds. Resolvers cap TTLs at seven days
+/// (RFC 8767, 4).
 pub const VALIDITY_S: u64 = LEFT_S + PERIOD_S;
 /// Time to live of DNSKEY, CDS and CDNSKEY, in seconds.
 pub const KEY_TTL_S: u32 = 3600;
 
-/// Makes signatures with one private key.
+/// Creates signatures with one private key.
 pub trait Signer: fmt::Debug + Send + Sync {
-    /// The signature of some data, as in an RRSIG. `None`: it cannot be made; nothing is answered then.
+    /// Returns the signature of `data` in the format of an RRSIG. Returns `None` if signing fails, which
+    /// makes the query fail.
     fn sign(&self, data: &[u8]) -> Option<Vec<u8>>;
 
-    /// As [`Self::sign`], but the same bytes on every server and at every call. It may be slower.
+    /// Like [`Self::sign`], but returns the same bytes on every server and on every call. It may be slower.
     fn sign_deterministically(&self, data: &[u8]) -> Option<Vec<u8>>;
 }
 
-/// The times of a signature, in seconds since 1970, and how it is made.
+/// The validity period of a signature in Unix seconds, and whether it must be deterministic.
 #[derive(Clone, Copy)]
 pub(crate) struct Terms {
     pub(crate) inception: u32,
@@ -64,16 +67,16 @@ pub(crate) struct Terms {
     pub(crate) is_deterministic: bool,
 }
 
-/// A key of a zone that signs.
+/// A signing key of a zone.
 #[derive(Clone, Debug)]
 pub struct ZoneKey {
-    /// Its DNSKEY's data.
+    /// The RDATA of the key's DNSKEY record.
     pub dnskey: Box<[u8]>,
-    /// It signs the zone's keys.
+    /// Whether the key signs the DNSKEY, CDS and CDNSKEY sets.
     pub signs_keys: bool,
-    /// It signs all else.
+    /// Whether the key signs all other record sets.
     pub signs_data: bool,
-    /// What signs with it.
+    /// The signer that holds the private key.
     pub signer: Arc<dyn Signer>,
 }
 
@@ -89,32 +92,33 @@ pub enum Denial {
     Nsec3(nsec3::Params),
 }
 
-/// How a zone is signed.
+/// The signing configuration of a zone.
 #[derive(Clone, Debug)]
 pub struct Zone {
     apex: DnsName,
-    /// With the tag of each. None: the zone cannot be signed.
+    /// The keys with their tags. Empty if the zone cannot be signed.
     keys: Vec<(u16, ZoneKey)>,
-    /// Before this moment no clock can be right.
+    /// When the keys were created, in Unix seconds. A clock that shows an earlier time is wrong.
     pub(crate) made_s: u64,
-    /// Identifies the zone's name and the keys that sign.
+    /// A hash of the zone's name and its signing keys.
     pub(crate) fingerprint: u64,
-    /// Queries get the records of the NSEC or NSEC3 chain.
+    /// Whether denials use the precomputed NSEC or NSEC3 chain.
     serves_chain: bool,
     /// DNSKEY, CDS, CDNSKEY and NSEC3PARAM.
     records: Vec<RrSet>,
     denial: Denial,
 }
 
-/// The zone ought to be signed, and cannot be.
+/// Error: the zone must be signed, but no signature can be created.
 #[derive(Debug)]
 pub(crate) struct Unsignable;
 
 impl Zone {
-    /// A zone signed with these keys since `made_s`. `cds` are the keys that its parent shall refer to.
+    /// Creates a zone that is signed with `keys`, which were created at `made_s`. `cds` selects the CDS and
+    /// CDNSKEY records.
     ///
     /// # Errors
-    /// [`RrSetError`] when there is no key.
+    /// Fails if there is no key.
     pub fn new(
         apex: DnsName,
         keys: Vec<ZoneKey>,
@@ -140,11 +144,11 @@ impl Zone {
         })
     }
 
-    /// The same zone with exactly these DNSKEY records. Not every published key signs here, and during an algorithm rollover
-    /// not every key that signs is published.
+    /// Replaces the published DNSKEY records. They can differ from the signing keys: not every published key
+    /// signs here, and during an algorithm rollover not every signing key is published.
     ///
     /// # Errors
-    /// [`RrSetError`] when they are too many.
+    /// Fails if the set is too large.
     pub fn with_dnskeys(mut self, dnskeys: &[Box<[u8]>]) -> Result<Self, RrSetError> {
         for set in self.records.iter_mut().filter(|set| set.rtype() == Rtype::DNSKEY) {
             *set = RrSet::new(Rtype::DNSKEY, KEY_TTL_S, dnskeys.to_vec())?;
@@ -152,10 +156,10 @@ impl Zone {
         Ok(self)
     }
 
-    /// The same zone with another way to prove nonexistence.
+    /// Sets how the zone proves nonexistence.
     ///
     /// # Errors
-    /// Never in practice: the parameters make a valid record.
+    /// Never fails in practice, because NSEC3 parameters always form a valid record.
     pub fn with_denial(mut self, denial: Denial) -> Result<Self, RrSetError> {
         self.records.retain(|set| set.rtype() != Rtype::NSEC3PARAM);
         if let Denial::Nsec3(params) = &denial {
@@ -166,8 +170,8 @@ impl Zone {
         Ok(self)
     }
 
-    /// The same zone, answering with its NSEC or NSEC3 chain or not. The chain needs no online signatures, but it lets anyone
-    /// list the zone's names or their hashes.
+    /// Sets whether denials use the zone's NSEC or NSEC3 chain. The chain needs no online signatures, but it
+    /// lets anyone list the zone's names or their hashes.
     #[must_use]
     pub fn with_chain(mut self, is_served: bool) -> Self {
         self.serves_chain = is_served && self.denial != Denial::Compact;
@@ -178,7 +182,7 @@ impl Zone {
         &self.denial
     }
 
-    /// A zone that ought to be signed but cannot be: who asks for signatures gets an error.
+    /// Creates a zone that must be signed but has no usable keys. Queries that need signatures get an error.
     #[must_use]
     pub fn broken(apex: DnsName) -> Self {
         Self {
@@ -192,23 +196,24 @@ impl Zone {
         }
     }
 
-    /// The zone's name.
     pub(crate) fn apex(&self) -> &DnsName {
         &self.apex
     }
 
-    /// The records at the zone's top that belong to its keys.
+    /// Returns the DNSSEC records to publish at the apex.
     #[must_use]
     pub fn records(&self) -> &[RrSet] {
         &self.records
     }
 
-    /// Whether signatures can be made at this time; a clock that stands before the keys were made is wrong.
+    /// Whether signatures can be created at `now_s`. A time before the keys were created means that the clock
+    /// is wrong.
     pub(crate) fn is_able(&self, now_s: u64) -> bool {
         self.keys.iter().any(|(_, key)| key.signs_data) && now_s.saturating_add(BEHIND_S) >= self.made_s
     }
 
-    /// The data of the RRSIGs of a set: `owner` in any case, the whole set's data in any order.
+    /// Signs a set online and returns the RDATA of its RRSIGs. `owner` may be in any case. `rdatas` must be
+    /// the whole set, in any order.
     pub(crate) fn signatures<'d>(
         &self,
         owner: &[u8],
@@ -230,7 +235,7 @@ impl Zone {
         self.sign(&owner, rtype, ttl_s, rdatas, terms)
     }
 
-    /// As [`Self::signatures`], for a lower-case `owner`.
+    /// Like [`Self::signatures`], for a lower-case `owner` and an explicit validity period.
     pub(crate) fn sign<'d>(
         &self,
         owner: &[u8],
@@ -274,14 +279,17 @@ impl Zone {
     }
 }
 
-/// FNV-1a: the same on every server, and in every version.
+/// FNV-1a hash, which gives the same result on every server and in every version.
 pub(crate) fn stable_hash<'b>(bytes: impl Iterator<Item = &'b u8>) -> u64 {
     bytes.fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3)
     })
 }
 
-/// Inception and expiration of a set's signatures that are made now (RFC 4034, 3.1.5: 32 bits that wrap).
+/// Returns the inception and expiration for a set's signatures, as 32-bit values that wrap (RFC 4034, 3.1.5).
+///
+/// Both advance once per [`PERIOD_S`], at a time that is derived from the name and type, so that the
+/// signatures of a zone do not all expire together.
 fn window(owner: &[u8], rtype: Rtype, now_s: u64) -> (u32, u32) {
     let low = |time_s: u64| {
         let [.., a, b, c, d] = time_s.to_be_bytes();
@@ -295,7 +303,7 @@ fn window(owner: &[u8], rtype: Rtype, now_s: u64) -> (u32, u32) {
     )
 }
 
-/// The zones that are signed, by their top in wire form.
+/// The signed zones, by apex in wire form.
 pub(crate) type Zones = HashMap<Box<[u8]>, Zone>;
 
 #[cfg(test)]
@@ -319,6 +327,6 @@ mod tests {
             }
             ends.insert(window(&owner, Rtype::A, 1_800_000_000).1);
         }
-        assert!(ends.len() > 90, "{} different ends", ends.len());
+        assert!(ends.len() > 90, "{} distinct expirations", ends.len());
     }
 }

@@ -6,12 +6,13 @@ use super::denial;
 
 /// The only hash algorithm that is defined.
 const SHA1: u8 = 1;
-/// Most extra iterations. Validators treat zones with more as insecure or bogus (RFC 9276, 3.2).
+/// Maximum number of additional hash iterations. Validators treat zones with more as insecure or bogus (RFC
+/// 9276, 3.2).
 pub const MAX_ITERATIONS: u16 = 150;
 
 pub(crate) type Hash = [u8; 20];
 
-/// How a zone's names are hashed.
+/// The NSEC3 hash parameters of a zone.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Params {
     iterations: u16,
@@ -19,7 +20,8 @@ pub struct Params {
 }
 
 impl Params {
-    /// `None`: more than [`MAX_ITERATIONS`], or a salt longer than 255 bytes.
+    /// Returns `None` if there are more than [`MAX_ITERATIONS`] iterations or the salt is longer than 255
+    /// bytes.
     #[must_use]
     pub fn new(iterations: u16, salt: &[u8]) -> Option<Self> {
         (iterations <= MAX_ITERATIONS && salt.len() <= 255).then(|| Self {
@@ -28,7 +30,7 @@ impl Params {
         })
     }
 
-    /// The parameters at the start of an NSEC3 or NSEC3PARAM record.
+    /// Parses the parameters at the start of NSEC3 or NSEC3PARAM RDATA.
     #[must_use]
     pub fn read(rdata: &[u8]) -> Option<Self> {
         let [SHA1, _flags, high, low, length, rest @ ..] = rdata else {
@@ -40,26 +42,26 @@ impl Params {
         )
     }
 
-    /// Extra iterations of the hash.
+    /// The number of additional hash iterations.
     #[must_use]
     pub fn iterations(&self) -> u16 {
         self.iterations
     }
 
-    /// The salt; empty: none.
+    /// The salt, which may be empty.
     #[must_use]
     pub fn salt(&self) -> &[u8] {
         &self.salt
     }
 
-    /// The data of the zone's NSEC3PARAM record.
+    /// Builds the RDATA of the zone's NSEC3PARAM record.
     pub(crate) fn rdata(&self) -> Vec<u8> {
         let [high, low] = self.iterations.to_be_bytes();
         let length = u8::try_from(self.salt.len()).unwrap_or(u8::MAX);
         [&[SHA1, 0, high, low, length][..], &self.salt].concat()
     }
 
-    /// The hash of a lower-case name.
+    /// Hashes a lower-case name.
     pub(crate) fn hash(&self, name: &[u8]) -> Hash {
         let round = |data: &[u8]| -> Hash {
             let mut context = Context::new(&SHA1_FOR_LEGACY_USE_ONLY);
@@ -70,13 +72,14 @@ impl Params {
         (0..self.iterations).fold(round(name), |hash, _| round(&hash))
     }
 
-    /// The data of an NSEC3 record.
+    /// Builds the RDATA of an NSEC3 record.
     pub(crate) fn record(&self, next: &Hash, types: &mut Vec<u16>) -> Vec<u8> {
         denial::nsec(&[&self.rdata()[..], &[20], next].concat(), types)
     }
 }
 
-/// A hash as the first label of its owner name, with the length byte. The alphabet keeps the order of hashes.
+/// Encodes a hash as the first label of an owner name, with the length byte. Base32hex preserves the order of
+/// hashes.
 pub(crate) fn label(hash: &Hash) -> [u8; 33] {
     const BASE32_HEX: &[u8; 32] = b"0123456789abcdefghijklmnopqrstuv";
     let mut label = [32; 33];
@@ -89,7 +92,7 @@ pub(crate) fn label(hash: &Hash) -> [u8; 33] {
     label
 }
 
-/// The hash plus one (`step` 1) or minus one (`step` 255), wrapping around.
+/// Returns the hash plus one (`step` is 1) or minus one (`step` is 255), wrapping around.
 pub(crate) fn neighbour(mut hash: Hash, step: u8) -> Hash {
     let carries_at = if step == 1 { 0 } else { u8::MAX };
     for byte in hash.iter_mut().rev() {

@@ -1,5 +1,5 @@
-//! Answers with stored RRSIG, NSEC and NSEC3 records (RFC 4035, 3.1; RFC 5155, 7.2): those that a secondary zone got from its
-//! primary, and the chain of a zone that is signed here.
+//! Writes stored RRSIG, NSEC and NSEC3 records into responses (RFC 4035, 3.1; RFC 5155, 7.2). They come from
+//! the primary of a secondary zone, or from the precomputed chain of a zone that is signed here.
 
 pub(crate) use super::chain::Chain;
 use crate::{
@@ -11,10 +11,10 @@ use crate::{
     tree::Snapshot,
 };
 
-/// A chain, and the tree that has its records.
+/// A denial chain and the tree that holds its records.
 pub(crate) type Links<'a> = (&'a Chain, &'a Snapshot);
 
-/// The data of a name's signatures of one type.
+/// Returns the RDATA of a node's RRSIGs that cover `rtype`.
 pub(crate) fn signatures_of(node: Node<'_>, rtype: Rtype) -> impl Iterator<Item = &[u8]> {
     let all = node.set(Rtype::RRSIG).into_iter().flat_map(|set| set.rdatas());
     all.filter(move |rdata| rdata.starts_with(&rtype.0.to_be_bytes()))
@@ -29,7 +29,8 @@ pub(crate) fn is_hashed_owner(node: Node<'_>) -> bool {
             .all(|set| matches!(set.rtype, Rtype::NSEC3 | Rtype::RRSIG))
 }
 
-/// The ancestor of `name` that is one label longer than its suffix at `encloser`.
+/// Returns the "next closer" name (RFC 5155, 1.3): the ancestor of `name` that is one label longer than the
+/// closest encloser, which starts at byte offset `encloser`.
 pub(crate) fn next_closer(name: &[u8], encloser: usize) -> &[u8] {
     let ancestors = std::iter::successors(Some(name), |name| parent(name));
     let below = ancestors.take_while(|ancestor| ancestor.len() > name.len() - encloser);
@@ -37,7 +38,8 @@ pub(crate) fn next_closer(name: &[u8], encloser: usize) -> &[u8] {
 }
 
 impl<'a> Responder<'_, 'a> {
-    /// Writes the stored signatures of the set that `owner` has of a type, itself or through a wildcard.
+    /// Writes the stored signatures of the set of type `rtype` that `owner` has directly or through a
+    /// wildcard.
     pub(crate) fn put_stored_signatures(
         &mut self,
         section: Section,
@@ -71,7 +73,7 @@ impl<'a> Responder<'_, 'a> {
         Ok(())
     }
 
-    /// Writes the record that matches or covers a name, unless the response has it already.
+    /// Writes the NSEC or NSEC3 record that matches or covers a name, unless it is already in the response.
     fn put_link(&mut self, (chain, tree): Links<'a>, step: &Step<'a>, name: &[u8]) -> Result<(), Failed> {
         let rtype = chain.rtype();
         let Some((position, row, _)) = chain.find(name) else {
@@ -102,8 +104,8 @@ impl<'a> Responder<'_, 'a> {
         Ok(())
     }
 
-    /// Proves which types a lower-case name has, or that it does not exist. With NSEC3, a name without a record of its own
-    /// gets a closest encloser proof; that encloser is returned.
+    /// Proves which types a lower-case name has, or that it does not exist. With NSEC3, this is a closest
+    /// encloser proof, and the encloser is returned.
     pub(crate) fn prove_name<'n>(
         &mut self,
         links: Links<'a>,
@@ -126,7 +128,7 @@ impl<'a> Responder<'_, 'a> {
         Ok(Some(encloser))
     }
 
-    /// Proves NODATA or NXDOMAIN.
+    /// Proves NODATA or NXDOMAIN with records of the chain.
     pub(crate) fn deny_stored(&mut self, links: Links<'a>, step: &Step<'a>) -> Result<(), Failed> {
         let encloser = self.prove_name(links, step, step.lower())?;
         if step.walk.exact.is_some() {
@@ -136,7 +138,8 @@ impl<'a> Responder<'_, 'a> {
         self.put_link(links, step, &[b"\x01*", encloser].concat())
     }
 
-    /// Proves that the names answered from a wildcard do not exist themselves. Call it when the answer section is complete.
+    /// Proves that the names answered from a wildcard do not exist themselves. Call this after the answer
+    /// section is complete.
     pub(crate) fn prove_expansions(&mut self) -> Result<(), Failed> {
         while let Some(name) = self.expanded.pop() {
             let Some(step) = self.step(name) else { continue };

@@ -1,75 +1,78 @@
-//! How a zone's keys come and go: a state machine driven by the time (RFC 6781, 4.1; RFC 7583).
+//! The life cycle of a zone's DNSSEC keys, as a time-driven state machine (RFC 6781, 4.1; RFC 7583).
 //!
 //! ```text
-//!  ZSK  Published ── its DNSKEY is known everywhere ──> Active ── the next one is Active ──> Retired ── no ──> gone
-//!       (pre-publication: RFC 7583, 3.2.1)                                                  signature is held
+//!  ZSK (pre-publication, RFC 7583, 3.2.1):
+//!    Published ──> Active    when every resolver can have its DNSKEY
+//!    Active    ──> Retired   when its successor becomes Active
+//!    Retired   ──> removed   when its signatures have expired from caches
 //!
-//!  KSK  Published ── its DNSKEY is known everywhere ──> Ready ── the operator saw its DS ──> Active ──> Retired ─> gone
-//!       (double KSK: RFC 7583, 3.3.1; every KSK signs the keys as long as it is there)    the next one    no DS is
-//!                                                                                         is Active       held
+//!  KSK (double KSK, RFC 7583, 3.3.1; every published KSK signs the DNSKEY set):
+//!    Published ──> Ready     when every resolver can have its DNSKEY
+//!    Ready     ──> Active    when the operator confirms its DS in the parent zone
+//!    Active    ──> Retired   when its successor becomes Active
+//!    Retired   ──> removed   when its DS has expired from caches
 //! ```
-//! [`Keys::next`] says what is due; whoever stores the keys carries it out and asks again. Nothing happens by itself
-//! that the parent has to know of: a new KSK waits in `Ready` until somebody says that its DS is there, however long.
+//! [`Keys::next`] returns the step that is due. The caller, which stores the keys, applies it and calls
+//! again. No step that depends on the parent zone is automatic: a new KSK stays `Ready` until its DS is
+//! confirmed, however long that takes.
 
 use super::{KEY_TTL_S, VALIDITY_S, algorithm::Rollover};
 
-/// What a key is for.
+/// The role of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Role {
     /// Signs the zone's keys; the parent's DS refers to it.
     Ksk,
-    /// Signs all else.
+    /// Signs all other records.
     Zsk,
 }
 
-/// Where a key stands in its life.
+/// The phase of a key's life cycle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Phase {
-    /// In the zone, and not yet known to everybody.
+    /// In the zone, but not yet known to every resolver.
     Published,
-    /// A KSK whose DS may be put into the parent.
+    /// A KSK whose DS may be added to the parent zone.
     Ready,
     /// In use.
     Active,
-    /// Followed by another; here as long as somebody may need it.
+    /// Replaced by a successor, and still published while cached data may depend on it.
     Retired,
 }
 
-/// A key.
+/// The rollover state of one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Key {
-    /// Its tag, which no other key of the zone has.
+    /// The key tag, which is unique within the zone.
     pub tag: u16,
-    /// What it is for.
     pub role: Role,
-    /// Where it stands.
     pub phase: Phase,
-    /// Since when, in seconds since 1970.
+    /// When the key entered its phase, in Unix seconds.
     pub since_s: u64,
 }
 
-/// A zone on its way to be unsigned.
+/// The progress of unsigning a zone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Leaving {
-    /// The parent's DS shall go.
+    /// Waiting for the parent zone to remove the DS.
     Asked,
-    /// It has gone.
+    /// The operator has confirmed that the DS is removed.
     DsGone {
-        /// When that was said.
+        /// The time of the confirmation, in Unix seconds.
         since_s: u64,
     },
 }
 
-/// How long things take, in seconds.
+/// The delays of a rollover, in seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// Until every server answers with a change.
+    /// How long a change takes to reach every authoritative server.
     pub spread_s: u64,
-    /// A zone's first keys become ready after this: as long as resolvers may hold answers without signatures.
+    /// How long a zone's first KSK waits before it is ready: as long as resolvers may cache unsigned answers.
     pub first_s: u64,
-    /// How long the parent's DS may be held.
+    /// How long resolvers may cache the parent's DS.
     pub ds_ttl_s: u64,
-    /// Age at which a ZSK is followed by a new one. 0: never.
+    /// The age at which a ZSK is rolled automatically. 0 disables this.
     pub zsk_lifetime_s: u64,
 }
 
@@ -84,69 +87,69 @@ impl Default for Timing {
     }
 }
 
-/// What is due.
+/// A transition that is due.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Make a key, which becomes Published.
+    /// Create a key in the Published phase.
     Make(Role),
-    /// This ZSK becomes Active; the one that was is Retired.
+    /// This ZSK becomes Active, and the previously active one becomes Retired.
     Switch(u16),
     /// This KSK becomes Ready.
     Ready(u16),
-    /// This key goes.
+    /// Remove this key.
     Remove(u16),
     /// The algorithm rollover enters its next stage, or ends.
     NextStage,
-    /// The zone is signed no longer.
+    /// Stop signing the zone.
     Unsign,
 }
 
-/// What cannot be done in this state.
+/// The reason why an operation is not allowed in the current state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RollError {
-    /// A key of this role is already on its way.
+    /// A rollover of a key with this role is in progress.
     #[error("a rollover of this key type is already in progress; wait until the new key is active")]
     Running,
-    /// The algorithm cannot change yet.
+    /// An algorithm rollover cannot start until all keys are active.
     #[error(
         "an algorithm rollover starts only when all keys are active; confirm the DS, or wait until the current rollover ends"
     )]
     Unsettled,
-    /// The algorithm is changing.
+    /// An algorithm rollover is in progress.
     #[error("an algorithm rollover is in progress; wait until it ends")]
     Algorithm,
     /// Resolvers may not know the key yet.
     #[error("the key {tag} is not ready: resolvers may not have it until {ready_s} (Unix time)")]
     Early {
-        /// The key.
         tag: u16,
-        /// When it will be ready at the earliest.
+        /// The earliest time at which the key is ready, in Unix seconds.
         ready_s: u64,
     },
-    /// There is no such KSK waiting.
+    /// No KSK with this tag is waiting for its DS.
     #[error("no KSK with the tag {0} is waiting for its DS")]
     NoKey(u16),
-    /// The zone is being unsigned, or is not.
+    /// The zone is being unsigned.
     #[error("the zone is being unsigned")]
     Leaving,
-    /// The DS is not to go.
+    /// The zone is not being unsigned.
     #[error("the zone is not being unsigned")]
     NotLeaving,
 }
 
-/// All keys of a zone.
+/// The rollover state of all keys of a zone.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Keys {
     /// The keys, oldest first.
     pub keys: Vec<Key>,
-    /// The zone is to be unsigned.
+    /// Set while the zone is being unsigned.
     pub leaving: Option<Leaving>,
-    /// The algorithm is changing. No other rollover runs meanwhile.
+    /// Set during an algorithm rollover, which excludes all other rollovers.
     pub algorithm: Option<Rollover>,
 }
 
 impl Keys {
-    /// The first keys of a zone. Its ZSK signs at once: nobody relies on signatures before there is a DS.
+    /// Creates the initial keys of a zone. The ZSK is active immediately, because no validator relies on
+    /// signatures before there is a DS.
     #[must_use]
     pub fn first(ksk: u16, zsk: u16, now_s: u64) -> Self {
         let key = |tag, role, phase| Key {
@@ -171,7 +174,8 @@ impl Keys {
             .find(|key| key.role == role && key.phase == phase)
     }
 
-    /// Whether one key signs the data, there is some KSK, and no tag twice.
+    /// Checks the state's invariants: a key signs the data, at most one ZSK is active, no ZSK is Ready, there
+    /// is a KSK, tags are unique, and the keys of an algorithm rollover exist.
     #[must_use]
     pub fn is_sound(&self) -> bool {
         let signing = |key: &&Key| key.role == Role::Zsk && key.phase == Phase::Active;
@@ -188,7 +192,7 @@ impl Keys {
             && self.keys.iter().all(|key| is_single(key) && is_possible(key))
     }
 
-    /// Whether a key signs the zone's data.
+    /// Whether a key is an active ZSK.
     #[must_use]
     pub fn signs_data(key: &Key) -> bool {
         key.role == Role::Zsk && key.phase == Phase::Active
@@ -202,7 +206,8 @@ impl Keys {
             .map(|key| key.tag)
     }
 
-    /// Tags of the keys that the parent shall refer to. `None`: nothing is to be said; empty: to none.
+    /// Returns the tags of the keys that the parent zone should have a DS for. An empty list requests removal
+    /// of the DS. `None` means that no CDS is published.
     #[must_use]
     pub fn wanted(&self) -> Option<Vec<u16>> {
         if self.leaving.is_some() {
@@ -217,7 +222,7 @@ impl Keys {
         (!active.is_empty()).then_some(active)
     }
 
-    /// When a published KSK becomes ready.
+    /// Returns the time at which a published KSK becomes ready, in Unix seconds.
     #[must_use]
     pub fn ready_s(&self, key: &Key, timing: &Timing) -> u64 {
         let is_first = !self
@@ -225,6 +230,7 @@ impl Keys {
             .iter()
             .any(|other| other.role == Role::Ksk && other.tag != key.tag);
         let held_s = if is_first { timing.first_s } else { 0 };
+        // During an algorithm rollover, the wait starts only when the key is actually published.
         let published = self.next_stage(timing).filter(|_| !self.is_published(key));
         published
             .map_or(key.since_s, |(_, due_s)| due_s)
@@ -232,7 +238,7 @@ impl Keys {
             .saturating_add(timing.spread_s)
     }
 
-    /// What is due now; after it is done there may be more.
+    /// Returns the step that is due now, if any. More steps may be due after it is applied.
     #[must_use]
     pub fn next(&self, now_s: u64, timing: &Timing) -> Option<Step> {
         let is_past = |since_s: u64, wait_s: u64| {
@@ -251,7 +257,7 @@ impl Keys {
                 .filter(|(_, due_s)| *due_s <= now_s)
                 .map(|(step, _)| step);
         }
-        // Validators may hold a combined signing key's signatures of data, too.
+        // Without a ZSK, the KSK also signed the data, and validators may have those signatures cached.
         let ksk_held_s = match self.with(Role::Zsk, Phase::Active) {
             Some(_) => timing.ds_ttl_s,
             None => timing.ds_ttl_s.max(VALIDITY_S),
@@ -260,7 +266,7 @@ impl Keys {
             (Role::Zsk, Phase::Published) if is_past(key.since_s, KEY_TTL_S.into()) => {
                 Some(Step::Switch(key.tag))
             }
-            // A validator may hold its last signatures to their end.
+            // A validator may cache the key's last signatures until they expire.
             (Role::Zsk, Phase::Retired) if is_past(key.since_s, VALIDITY_S) => Some(Step::Remove(key.tag)),
             (Role::Ksk, Phase::Published) if self.ready_s(key, timing) <= now_s => Some(Step::Ready(key.tag)),
             (Role::Ksk, Phase::Retired) if is_past(key.since_s, ksk_held_s) => Some(Step::Remove(key.tag)),
@@ -276,7 +282,8 @@ impl Keys {
         })
     }
 
-    /// Carries out what [`Keys::next`] said, but for [`Step::Unsign`]. `made` is the tag of a key that was made.
+    /// Applies a step from [`Keys::next`]. The caller handles [`Step::Unsign`] itself. For [`Step::Make`],
+    /// `made` is the tag of the new key.
     pub fn apply(&mut self, step: Step, made: Option<u16>, now_s: u64) {
         let mut enter = |role: Role, from: Phase, to: Phase, only: Option<u16>| {
             for key in &mut self.keys {
@@ -304,10 +311,10 @@ impl Keys {
         }
     }
 
-    /// Whether a new key of this role may be made now, at somebody's wish.
+    /// Checks whether a manual rollover of the key with this role may start now.
     ///
     /// # Errors
-    /// [`RollError`] when one is on its way.
+    /// Fails while a conflicting rollover is in progress or the zone is being unsigned.
     pub fn may_roll(&self, role: Role) -> Result<(), RollError> {
         if self.leaving.is_some() {
             return Err(RollError::Leaving);
@@ -324,10 +331,11 @@ impl Keys {
         Ok(())
     }
 
-    /// The operator saw the DS of this KSK in the parent, and none of another: it is Active, the others are Retired.
+    /// Records that the parent zone has the DS of this KSK and no other. The key becomes Active, and the
+    /// previously active KSKs become Retired.
     ///
     /// # Errors
-    /// [`RollError`] when the key does not wait for that.
+    /// Fails if the key is not Ready or the zone is being unsigned.
     pub fn ds_seen(&mut self, tag: u16, now_s: u64, timing: &Timing) -> Result<(), RollError> {
         if self.leaving.is_some() {
             return Err(RollError::Leaving);
@@ -359,10 +367,11 @@ impl Keys {
         Ok(())
     }
 
-    /// The zone is to be signed no longer: the parent is told by CDS, and then waited for.
+    /// Starts unsigning the zone. The CDS record then requests removal of the DS, and the zone stays signed
+    /// until that is confirmed.
     ///
     /// # Errors
-    /// [`RollError::Leaving`] when it is on its way already.
+    /// [`RollError::Leaving`] if unsigning has already started.
     pub fn leave(&mut self) -> Result<(), RollError> {
         if self.leaving.is_some() {
             return Err(RollError::Leaving);
@@ -371,10 +380,10 @@ impl Keys {
         Ok(())
     }
 
-    /// The operator saw that the parent has no DS any more.
+    /// Records that the parent zone no longer has a DS.
     ///
     /// # Errors
-    /// [`RollError::NotLeaving`] when it was not to go.
+    /// [`RollError::NotLeaving`] if the zone is not being unsigned.
     pub fn ds_gone(&mut self, now_s: u64) -> Result<(), RollError> {
         match self.leaving {
             Some(Leaving::Asked) => {

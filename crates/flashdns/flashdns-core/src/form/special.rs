@@ -1,4 +1,4 @@
-//! Fields that only one or a few record types have.
+//! Parsers and formatters for RDATA fields that only one or a few record types have.
 
 use std::{
     collections::BTreeMap,
@@ -12,55 +12,57 @@ use time::{
 use super::{Names, Token, base64, decimal, hex, joined, put_string, quoted, unbase64, unhex};
 use crate::{name, rr::Rtype, text};
 
+/// A field with its own syntax.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Special {
     /// A DNSSEC algorithm's number or mnemonic.
     Algorithm,
-    /// RFC 4034, 5.1.3.
+    /// A DS digest type (RFC 4034, 5.1.3).
     DigestType,
-    /// RFC 4398, 2.1.
+    /// The certificate type of CERT (RFC 4398, 2.1).
     CertificateType,
-    /// RFC 9859, 2.1.
+    /// The notification scheme of DSYNC (RFC 9859, 2.1).
     Scheme,
     /// A record type.
     Type,
-    /// RFC 4034, 3.2.
+    /// A signature's inception or expiration (RFC 4034, 3.2).
     Time,
-    /// RFC 4034, 4.1.2.
+    /// The type bitmap of NSEC (RFC 4034, 4.1.2).
     Bitmap,
-    /// RFC 2535, 5.2.
+    /// The type bitmap of NXT (RFC 2535, 5.2).
     NxtBitmap,
-    /// RFC 5155, 3.3.
+    /// The salt of NSEC3 (RFC 5155, 3.3).
     Salt,
-    /// RFC 5155, 3.3.
+    /// The next hashed owner name of NSEC3 (RFC 5155, 3.3).
     HashedName,
     OptionalBase64,
     OptionalText,
-    /// Base64, or `-` for nothing.
+    /// The data of DOA: Base64, or `-` if it is empty.
     DoaData,
-    /// RFC 7043.
+    /// An EUI-48 address (RFC 7043).
     Eui48,
     Eui64,
-    /// RFC 6742, 2.3.
+    /// The 64-bit value of NID and L64 (RFC 6742, 2.3).
     Locator,
-    /// RFC 1706, 7.
+    /// An NSAP address (RFC 1706, 7).
     Nsap,
+    /// An ATM address: `+` and E.164 digits, or hexadecimal digits.
     Atma,
-    /// Protocol and ports (RFC 1035, 3.4.2).
+    /// The protocol and ports of WKS (RFC 1035, 3.4.2).
     Services,
-    /// RFC 3123.
+    /// The address prefix list of APL (RFC 3123).
     Prefixes,
-    /// Gateway type, algorithm and gateway (RFC 4025, 3.1).
+    /// The gateway type, algorithm and gateway of IPSECKEY (RFC 4025, 3.1).
     Gateway,
-    /// D bit, type and relay (RFC 8777, 4.3).
+    /// The D bit, type and relay of AMTRELAY (RFC 8777, 4.3).
     AmtRelay,
-    /// RFC 8005, 6.
+    /// All fields of HIP (RFC 8005, 6).
     Hip,
-    /// RFC 2874, 3.1.3.
+    /// All fields of A6 (RFC 2874, 3.1.3).
     A6,
 }
 
-/// Mnemonics with their numbers.
+/// This and the following tables are space-separated lists of `MNEMONIC=NUMBER`.
 const ALGORITHMS: &str = "RSAMD5=1 DH=2 DSA=3 RSASHA1=5 NSEC3DSA=6 DSA-NSEC3-SHA1=6 NSEC3RSASHA1=7 RSASHA1-NSEC3-SHA1=7 \
     RSASHA256=8 RSASHA512=10 ECCGOST=12 ECC-GOST=12 ECDSAP256SHA256=13 ECDSA256=13 ECDSAP384SHA384=14 ECDSA384=14 \
     ED25519=15 ED448=16 SM2SM3=17 ECC-GOST12=23 INDIRECT=252 PRIVATEDNS=253 PRIVATEOID=254";
@@ -92,7 +94,7 @@ fn word<'t>(words: &mut Words<'_, 't>) -> Option<&'t str> {
     Some(token(words)?.raw)
 }
 
-/// A number, or a mnemonic of the table.
+/// Parses a number, or a mnemonic from `table`.
 fn code<T: std::str::FromStr>(table: &str, word: &str) -> Option<T> {
     let mut entries = table.split(' ').filter_map(|entry| entry.split_once('='));
     let named = entries.find(|(mnemonic, _)| mnemonic.eq_ignore_ascii_case(word));
@@ -111,6 +113,7 @@ fn byte(data: &mut &[u8]) -> Option<u8> {
     data.split_off_first().copied()
 }
 
+/// Consumes a length-prefixed string.
 fn string<'d>(data: &mut &'d [u8]) -> Option<&'d [u8]> {
     let length = byte(data)?;
     take(data, length.into())
@@ -123,7 +126,7 @@ fn show_name(data: &mut &[u8]) -> Option<String> {
 impl Special {
     /// Consumes the field's words and appends its wire form.
     pub(super) fn parse(self, words: &mut Words<'_, '_>, names: Names<'_>, wire: &mut Vec<u8>) -> Option<()> {
-        use std::mem::take as all;
+        use std::mem::take as take_rest;
         let rtype = |word: &str| {
             text::parse_type(word)
                 .ok()
@@ -139,7 +142,7 @@ impl Special {
             Self::Time => wire.extend(parse_time(word(words)?)?.to_be_bytes()),
             Self::Bitmap => {
                 let mut windows: BTreeMap<u8, Vec<u8>> = BTreeMap::new();
-                for token in all(words) {
+                for token in take_rest(words) {
                     let [window, bit] = rtype(token.raw)?.to_be_bytes();
                     set_bit(windows.entry(window).or_default(), bit.into());
                 }
@@ -148,10 +151,10 @@ impl Special {
                     put_string(&bits, wire)?;
                 }
             }
-            Self::NxtBitmap => wire.extend(bitmap(all(words), &rtype)?),
+            Self::NxtBitmap => wire.extend(bitmap(take_rest(words), &rtype)?),
             Self::Services => {
                 wire.push(code(PROTOCOLS, word(words)?)?);
-                wire.extend(bitmap(all(words), &|word| code(SERVICES, word))?);
+                wire.extend(bitmap(take_rest(words), &|word| code(SERVICES, word))?);
             }
             Self::Salt => match word(words)? {
                 "-" => wire.push(0),
@@ -164,7 +167,7 @@ impl Special {
                 put_string(&regroup(&digits.collect::<Option<Vec<u8>>>()?, 5, 8).0, wire)?;
             }
             Self::DoaData if matches!(**words, [Token { raw: "-", .. }]) => *words = &[],
-            Self::OptionalBase64 | Self::DoaData => wire.extend(unbase64(&joined(all(words)))?),
+            Self::OptionalBase64 | Self::DoaData => wire.extend(unbase64(&joined(take_rest(words)))?),
             Self::OptionalText => token(words).map_or(Some(()), |text| put_string(&text.bytes, wire))?,
             Self::Eui48 => wire.extend(parse_groups(word(words)?, '-', 6, 2)?),
             Self::Eui64 => wire.extend(parse_groups(word(words)?, '-', 8, 2)?),
@@ -174,7 +177,7 @@ impl Special {
                 wire.extend(unhex(digits.strip_prefix("0x")?.as_bytes())?);
             }
             Self::Atma => parse_atma(&word(words)?.replace('.', ""), wire)?,
-            Self::Prefixes => all(words)
+            Self::Prefixes => take_rest(words)
                 .iter()
                 .try_for_each(|token| parse_prefix(token.raw, wire))?,
             Self::Gateway => {
@@ -197,9 +200,10 @@ impl Special {
         Some(())
     }
 
-    /// Consumes the field's bytes and appends its words. The caller checks that they read back.
+    /// Consumes the field's bytes and appends its words. The caller checks that they parse back to the same
+    /// bytes.
     pub(super) fn show(self, data: &mut &[u8], words: &mut Vec<String>) -> Option<()> {
-        use std::mem::take as all;
+        use std::mem::take as take_rest;
         let rtype = |number| text::show_type(Rtype(number));
         match self {
             Self::Algorithm | Self::DigestType | Self::Scheme => words.push(byte(data)?.to_string()),
@@ -214,10 +218,10 @@ impl Special {
                     words.extend(set_bits(string(data)?).map(|bit| rtype(u16::from(window) << 8 | bit)));
                 }
             }
-            Self::NxtBitmap => words.extend(set_bits(all(data)).map(rtype)),
+            Self::NxtBitmap => words.extend(set_bits(take_rest(data)).map(rtype)),
             Self::Services => {
                 words.push(byte(data)?.to_string());
-                words.extend(set_bits(all(data)).map(|port| port.to_string()));
+                words.extend(set_bits(take_rest(data)).map(|port| port.to_string()));
             }
             Self::Salt => words.push(match string(data)? {
                 [] => "-".to_owned(),
@@ -231,14 +235,16 @@ impl Special {
             }
             Self::DoaData if data.is_empty() => words.push("-".to_owned()),
             Self::OptionalBase64 | Self::OptionalText if data.is_empty() => {}
-            Self::OptionalBase64 | Self::DoaData => words.push(base64(all(data))),
+            Self::OptionalBase64 | Self::DoaData => words.push(base64(take_rest(data))),
             Self::OptionalText => words.push(quoted(string(data)?)),
-            Self::Eui48 | Self::Eui64 => words.push(Vec::from_iter(all(data).chunks(1).map(hex)).join("-")),
-            Self::Locator => words.push(Vec::from_iter(all(data).chunks(2).map(hex)).join(":")),
-            Self::Nsap => words.push(format!("0x{}", hex(all(data)))),
+            Self::Eui48 | Self::Eui64 => {
+                words.push(Vec::from_iter(take_rest(data).chunks(1).map(hex)).join("-"))
+            }
+            Self::Locator => words.push(Vec::from_iter(take_rest(data).chunks(2).map(hex)).join(":")),
+            Self::Nsap => words.push(format!("0x{}", hex(take_rest(data)))),
             Self::Atma => words.push(match byte(data)? {
-                0 => hex(all(data)),
-                _ => format!("+{}", String::from_utf8_lossy(all(data))),
+                0 => hex(take_rest(data)),
+                _ => format!("+{}", String::from_utf8_lossy(take_rest(data))),
             }),
             Self::Prefixes => {
                 while !data.is_empty() {
@@ -286,6 +292,7 @@ fn bitmap(words: Words<'_, '_>, number: &dyn Fn(&str) -> Option<u16>) -> Option<
     Some(bits)
 }
 
+/// Returns the indices of the set bits, starting from the most significant bit of the first byte.
 fn set_bits(bits: &[u8]) -> impl Iterator<Item = u16> {
     let each = bits
         .iter()
@@ -311,7 +318,7 @@ fn regroup(digits: &[u8], from: u32, to: u32) -> (Vec<u8>, Option<u8>) {
     (whole, (bits > 0).then(|| low(pending << (to - bits))))
 }
 
-/// `count` groups of up to `width` hexadecimal digits.
+/// Parses `count` groups of up to `width` hexadecimal digits.
 fn parse_groups(word: &str, separator: char, count: usize, width: usize) -> Option<Vec<u8>> {
     let groups: Vec<&str> = word.split(separator).collect();
     let is_valid = groups.len() == count && groups.iter().all(|group| (1..=width).contains(&group.len()));

@@ -1,4 +1,5 @@
-//! Each check that keeps a client from getting an answer that is not its own.
+//! Tests of the checks that prevent a client from getting a spoofed response, an expired one, or one cached
+//! for another tenant.
 
 use std::sync::Arc;
 
