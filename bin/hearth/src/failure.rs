@@ -1,4 +1,4 @@
-//! What goes wrong, as people and scripts see it: a message, a hint, a request id, an exit code.
+//! Error reporting: turns an error into a message, a hint, a request ID and an exit code.
 
 use std::fmt;
 use std::process::ExitCode;
@@ -10,7 +10,7 @@ use serde_json::json;
 
 use crate::output::{Format, escape, escape_lines};
 
-/// A failure that the program itself found, with what to do about it.
+/// An error that the CLI detected itself, as opposed to one that a server returned.
 #[derive(Debug)]
 pub(crate) struct Failure {
     kind: ErrorKind,
@@ -26,7 +26,7 @@ impl fmt::Display for Failure {
 
 impl std::error::Error for Failure {}
 
-/// A failure of this kind.
+/// Creates a [`Failure`]. Pass an empty `hint` if there is no advice to give.
 pub(crate) fn fail(kind: ErrorKind, message: impl Into<String>, hint: impl Into<String>) -> anyhow::Error {
     let hint = Some(hint.into()).filter(|h| !h.is_empty());
     anyhow::Error::new(Failure {
@@ -36,7 +36,7 @@ pub(crate) fn fail(kind: ErrorKind, message: impl Into<String>, hint: impl Into<
     })
 }
 
-/// Ctrl-C. What was asked of the servers goes on there.
+/// The user pressed Ctrl-C. Requests that were already sent continue on the servers.
 #[derive(Debug)]
 struct Interrupted;
 
@@ -57,11 +57,11 @@ pub(crate) fn interrupted() -> anyhow::Error {
 #[error("exit status {0}")]
 pub(crate) struct ExitStatus(pub(crate) u8);
 
-/// The exit code of a kind. Documented in docs/guides/command-line.md.
+/// Returns the exit code for an error kind. The codes are documented in docs/guides/command-line.md.
 pub(crate) const fn exit_code(kind: ErrorKind) -> u8 {
     match kind {
         ErrorKind::Internal | ErrorKind::Unimplemented | ErrorKind::DataLoss => 1,
-        // 2 is clap's: the command line itself is wrong.
+        // Exit code 2 is reserved for clap's usage errors.
         ErrorKind::InvalidArgument => 3,
         ErrorKind::NotFound => 4,
         ErrorKind::Unauthenticated => 5,
@@ -74,7 +74,7 @@ pub(crate) const fn exit_code(kind: ErrorKind) -> u8 {
     }
 }
 
-/// The kind of whatever lies at the bottom of the chain.
+/// Returns the kind of the outermost cause in the error chain that has a kind.
 pub(crate) fn kind(error: &anyhow::Error) -> Option<ErrorKind> {
     error.chain().find_map(|cause| {
         if let Some(failure) = cause.downcast_ref::<Failure>() {
@@ -111,13 +111,13 @@ pub(crate) fn kind(error: &anyhow::Error) -> Option<ErrorKind> {
     })
 }
 
-/// Hint and request id, where there are any.
+/// Returns the hint and the request ID from the error chain, if it has them.
 fn details(error: &anyhow::Error) -> (Option<String>, Option<String>) {
     for cause in error.chain() {
         if let Some(failure) = cause.downcast_ref::<Failure>() {
             return (failure.hint.clone(), None);
         }
-        // PlasmaVMC's message carries its hint already.
+        // The message of a PlasmaVMC error already includes the hint.
         if let Some(plasmavmc_client::ClientError::Api { detail, .. }) = cause.downcast_ref() {
             return (None, detail.request_id.clone());
         }
@@ -131,7 +131,7 @@ fn details(error: &anyhow::Error) -> (Option<String>, Option<String>) {
     (None, None)
 }
 
-/// The `reason` code of a server's refusal.
+/// Returns the `reason` code of a server's error response.
 fn reason(error: &anyhow::Error) -> Option<String> {
     error.chain().find_map(|cause| {
         if let Some(RestError::Refused(detail)) = cause.downcast_ref() {
@@ -164,9 +164,10 @@ pub(crate) fn report(error: &anyhow::Error, format: Format) -> ExitCode {
     ExitCode::from(kind(error).map_or(1, exit_code))
 }
 
-/// Prints help, the version or an error in the command line, and returns the exit code.
+/// Prints the help, the version or a usage error, and returns the exit code.
 pub(crate) fn report_usage(error: &clap::Error) -> ExitCode {
-    // The parser stops at the error, which may come before the option.
+    // Parsing stops at the first error, which may come before `--output`, so look for that option in the raw
+    // arguments.
     let words = Vec::from_iter(std::env::args_os().take_while(|word| word != "--"));
     let wants_json = words
         .windows(2)

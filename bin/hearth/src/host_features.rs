@@ -3,19 +3,20 @@
 use plasmavmc_client::PlasmaClient;
 use plasmavmc_client::host::{NodeHost, VmPlatform};
 
-/// `None` if the server or the node's agent is too old to report it.
+/// Fetches a node's host features. Returns `None` if the request fails, or if the server or the node's agent
+/// is too old to report them.
 pub(crate) async fn fetch(client: &PlasmaClient, node: &str) -> Option<NodeHost> {
     let host = client.get_node_host(&node.parse().ok()?).await.ok()?;
     Some(host).filter(|host| !host.features.is_empty())
 }
 
-/// The rows of `hearth node show`.
+/// Returns the host's rows for `hearth node show`.
 pub(crate) fn rows(host: &NodeHost) -> Vec<(&'static str, String)> {
     let machine_types = match &host.machine_types[..] {
         [oldest, .., newest] => format!("{oldest} to {newest}"),
         few => few.join(""),
     };
-    // The JSON output has every version of each model.
+    // Hide versioned models (`FAMILY-vN`) whose family is listed too. The JSON output includes them.
     let is_version = |model: &str| {
         let version = model
             .rsplit_once("-v")
@@ -46,7 +47,7 @@ pub(crate) fn rows(host: &NodeHost) -> Vec<(&'static str, String)> {
     rows
 }
 
-/// The rows of `hearth vm show`.
+/// Returns the platform's rows for `hearth vm show`.
 pub(crate) fn vm_rows(platform: &VmPlatform) -> Vec<(&'static str, String)> {
     let qemu = match (&platform.qemu_version, platform.confined) {
         (version, _) if version.is_empty() => String::new(),
@@ -56,7 +57,7 @@ pub(crate) fn vm_rows(platform: &VmPlatform) -> Vec<(&'static str, String)> {
     vec![("machine type", platform.machine_type.clone()), ("qemu", qemu)]
 }
 
-/// What an operator can do about a missing feature.
+/// Returns the effect of a missing feature and how an operator can fix it.
 pub(crate) fn remedy(feature: &str) -> &'static str {
     match feature {
         "confinement" => {

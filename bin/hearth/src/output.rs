@@ -1,6 +1,7 @@
-//! Data to standard output (table, JSON or YAML), messages and progress to standard error.
+//! Writes data to standard output (as a table, JSON or YAML), and messages and progress to standard error.
 //!
-//! Text for people passes through [`escape`], because much of it was written by other users. JSON and YAML stay exact.
+//! Human-readable text passes through [`escape`], because much of it was written by other users and could
+//! contain terminal control sequences. JSON and YAML are printed unchanged.
 
 mod columns;
 pub(crate) mod unknown;
@@ -30,14 +31,14 @@ pub(crate) enum Format {
     Yaml,
 }
 
-/// Where data goes.
+/// Prints data to standard output in the format that the user selected.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Output {
     pub(crate) format: Format,
     pub(crate) table: TableOptions,
 }
 
-/// One row for people; the value itself is what programs get.
+/// A value that can be printed as a table row. JSON and YAML output serialize the value itself instead.
 pub(crate) trait Row {
     const HEADER: &'static [&'static str];
     fn cells(&self) -> Vec<String>;
@@ -55,7 +56,7 @@ impl Output {
         Ok(Self { format, table })
     }
 
-    /// A listing.
+    /// Prints a list of items.
     pub(crate) fn list<T: Serialize + Row>(self, items: &[T]) -> Result<()> {
         let needs_json =
             self.format != Format::Table || !self.table.columns.is_empty() || has_unknown_values();
@@ -67,7 +68,7 @@ impl Output {
         self.rows(T::HEADER, items.iter().map(Row::cells).collect(), values)
     }
 
-    /// A listing across projects. Each item gets a column and a field `project`.
+    /// Prints a list of items from several projects, with an added `project` column or field.
     pub(crate) fn list_with_projects<T: Serialize + Row>(self, items: &[(Name, T)]) -> Result<()> {
         let mut rows = Vec::new();
         let mut values = Vec::new();
@@ -90,7 +91,8 @@ impl Output {
         self.table.print(header, rows, values)
     }
 
-    /// One thing: for people, names and values below one another.
+    /// Prints a single item. The table format prints `fields`, one name and value per line; JSON and YAML
+    /// serialize `item`.
     pub(crate) fn one<T: Serialize + ?Sized>(self, item: &T, fields: &[(&str, String)]) -> Result<()> {
         if self.format != Format::Table {
             return self.value(&as_sent(item)?);
@@ -101,7 +103,7 @@ impl Output {
         print(&details(fields))
     }
 
-    /// A value for programs.
+    /// Prints a value as JSON or YAML.
     fn value(self, value: &Value) -> Result<()> {
         match self.format {
             Format::Yaml => {
@@ -119,6 +121,7 @@ pub(crate) fn escape(text: &str) -> String {
     escape_except(text, &[])
 }
 
+/// Like [`escape`], but leaves the `allowed` characters unchanged.
 pub(crate) fn escape_except(text: &str, kept: &[char]) -> String {
     let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {
@@ -133,17 +136,19 @@ pub(crate) fn escape_except(text: &str, kept: &[char]) -> String {
     escaped
 }
 
-/// For a message that may have several lines: each further one is marked as a continuation, so it cannot pass for another message.
+/// Escapes a message that may have several lines. Each line after the first is marked as a continuation, so
+/// that it cannot be mistaken for a separate message.
 pub(crate) fn escape_lines(text: &str) -> String {
     Vec::from_iter(text.trim_end_matches('\n').split('\n').map(escape)).join("\n  | ")
 }
 
-/// Lines of data: a table or a document. Newlines and tabs stay, so [`escape`] the values that are put into a line.
+/// Prints a table or a document. Newlines and tabs are not escaped, so the caller must [`escape`] the values
+/// within a line.
 pub(crate) fn print(text: &str) -> Result<()> {
     print_exact(&escape_except(text, &['\n', '\t']))
 }
 
-/// A reader that went away (`hearth vm list | head -1`) is not an error.
+/// Prints `text` without escaping. A closed pipe (`hearth vm list | head -1`) is not an error.
 pub(crate) fn print_exact(text: &str) -> Result<()> {
     let mut out = std::io::stdout().lock();
     match writeln!(out, "{text}").and_then(|()| out.flush()) {
@@ -152,7 +157,7 @@ pub(crate) fn print_exact(text: &str) -> Result<()> {
     }
 }
 
-/// Names and values below one another; empty values are left out.
+/// Formats one name and value per line, omitting empty values.
 fn details(fields: &[(&str, String)]) -> String {
     let width = fields.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
     let lines = fields
@@ -162,7 +167,8 @@ fn details(fields: &[(&str, String)]) -> String {
     Vec::from_iter(lines).join("\n").trim_end().to_owned()
 }
 
-/// The same for an item that may have unknown values. One that no field shows gets a line of its own.
+/// Like [`details`], for an item that may have enum values from a newer release. An unknown value that
+/// belongs to none of `fields` gets an extra line.
 fn details_with_unknown_values(item: &Value, fields: &[(&str, String)]) -> String {
     let (names, mut cells): (Vec<&str>, Vec<String>) = fields.iter().cloned().unzip();
     let others = show_in_cells(item, &names, &mut cells);
@@ -172,7 +178,7 @@ fn details_with_unknown_values(item: &Value, fields: &[(&str, String)]) -> Strin
     details(&Vec::from_iter(names.into_iter().zip(cells).chain(others)))
 }
 
-/// Aligned columns without lines: easy to read, easy to cut.
+/// Formats a table with aligned columns and no borders, so that tools such as `awk` can process it.
 pub(crate) fn table(header: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
     let mut all = vec![
         header
@@ -199,12 +205,12 @@ pub(crate) fn table(header: &[&str], rows: impl Iterator<Item = Vec<String>>) ->
     all.iter().map(line).collect::<Vec<_>>().join("\n")
 }
 
-/// A message for people, on one line.
+/// Prints a one-line message to standard error.
 pub(crate) fn note(text: impl AsRef<str>) {
     to_stderr!("{}\n", escape(text.as_ref()));
 }
 
-/// Shows what is being waited for: a spinner on a terminal, a line per change elsewhere.
+/// Progress indicator: a spinner on a terminal, otherwise one line for each change of status.
 pub(crate) struct Progress {
     bar: Option<ProgressBar>,
     last: String,
@@ -227,7 +233,7 @@ impl Progress {
         }
     }
 
-    /// What happens now.
+    /// Sets the current status. Does nothing if the status is unchanged.
     pub(crate) fn show(&mut self, text: impl Into<String>) {
         let text = text.into();
         if text == self.last {
@@ -240,7 +246,7 @@ impl Progress {
         self.last = text;
     }
 
-    /// A line that stays.
+    /// Prints a line that later status updates do not overwrite.
     pub(crate) fn done(&self, text: impl AsRef<str>) {
         match &self.bar {
             Some(bar) => bar.println(escape(text.as_ref())),
@@ -257,7 +263,8 @@ impl Drop for Progress {
     }
 }
 
-/// `256 MiB`: bytes in the largest unit that they are a whole number of.
+/// Formats a size, such as `256 MiB`, in the largest unit that divides it exactly. Other sizes are rounded
+/// down to MiB or KiB, or printed in bytes if they are below 10 KiB.
 pub(crate) fn bytes(n: u64) -> String {
     for (unit, shift) in [("GiB", 30), ("MiB", 20), ("KiB", 10)] {
         if n >= 1 << shift && n.trailing_zeros() >= shift {

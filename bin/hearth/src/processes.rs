@@ -1,4 +1,4 @@
-//! Processes of this machine: by pid file, by port, by what they were started with.
+//! Finds processes on this host by the port that they listen on or by their command line.
 
 use std::fs;
 use std::net::TcpListener;
@@ -18,6 +18,8 @@ pub(crate) enum PortHolder {
 }
 
 impl PortHolder {
+    /// Returns whether the holder could be the process with this pid. Another user's process cannot be
+    /// identified, so it could be any.
     pub(crate) fn may_be(&self, process: u32) -> bool {
         match self {
             Self::Process { pid, .. } => *pid == process,
@@ -27,7 +29,7 @@ impl PortHolder {
     }
 }
 
-/// Whether somebody listens on this loopback port, and who, as far as we may see.
+/// Returns what prevents binding this loopback port, or `None` if the port is free.
 pub(crate) fn holder_of(port: u16) -> Option<PortHolder> {
     match TcpListener::bind(("127.0.0.1", port)) {
         Ok(_) => None,
@@ -38,13 +40,15 @@ pub(crate) fn holder_of(port: u16) -> Option<PortHolder> {
     }
 }
 
-/// Program and pid of the listener: from the socket's inode in /proc/net/tcp to an open file.
+/// Finds the process that listens on `port`: looks up the socket's inode in /proc/net/tcp, then searches the
+/// open files of all readable processes for that inode.
 fn listener(port: u16) -> Option<PortHolder> {
     let inode = ["/proc/net/tcp", "/proc/net/tcp6"].iter().find_map(|table| {
         let text = fs::read_to_string(table).ok()?;
         text.lines().skip(1).find_map(|line| {
             let fields: Vec<&str> = line.split_whitespace().collect();
             let (_, at) = fields.get(1)?.rsplit_once(':')?;
+            // State `0A` is TCP_LISTEN, and field 9 is the inode.
             let listens = *fields.get(3)? == "0A" && u16::from_str_radix(at, 16).ok()? == port;
             listens.then(|| fields.get(9).map(|i| (*i).to_owned()))?
         })
@@ -67,7 +71,8 @@ fn listener(port: u16) -> Option<PortHolder> {
     None
 }
 
-/// Pids of processes whose command line names a file below `folder`: the guests of its agents.
+/// Returns the pids of running QEMU, Firecracker and `hearthd` processes whose command line has a path under
+/// `dir`. This finds the guests of the agents that keep their state there.
 pub(crate) fn that_use(folder: &Path) -> Vec<u32> {
     // Agents resolve symbolic links before they start a guest.
     let resolved = folder.canonicalize().unwrap_or_else(|_| folder.to_owned());

@@ -4,13 +4,13 @@ use anyhow::{Context as _, Result};
 
 #[derive(Clone, Copy)]
 pub(crate) enum Mode {
-    /// Every key is passed on at once.
+    /// Each key press is delivered immediately, without line editing or echo.
     Raw,
-    /// Lines are read without being shown.
+    /// Input is read by line and is not echoed.
     NoEcho,
 }
 
-/// Restores the terminal when it is dropped.
+/// Restores the terminal's settings when dropped.
 pub(crate) struct Guard(system::Settings);
 
 pub(crate) fn enter(mode: Mode) -> Result<Guard> {
@@ -21,7 +21,7 @@ pub(crate) fn enter(mode: Mode) -> Result<Guard> {
 
 impl Drop for Guard {
     fn drop(&mut self) {
-        // The terminal may be gone.
+        // Ignore errors: the terminal may have been closed.
         let _ = system::set(&self.0);
     }
 }

@@ -1,4 +1,5 @@
-//! Checks that no operation or command escapes the tolerance for later releases. The CLI links every client.
+//! Checks that every API operation and CLI command tolerates unknown fields and enum values from newer
+//! releases. These tests are in the CLI because it links every client crate.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -6,11 +7,12 @@ use std::path::{Path, PathBuf};
 use hearth_service::rest::tolerance::{LIST_MAPS, TEXT_MAPS, Tolerance};
 use serde_json::Value;
 
-/// Operations that share a type with a GET and still are no read-modify-write of a Rust client.
+/// Paths whose request shares a type with a GET response, but that need no `WriteBack` rule because no Rust
+/// client does a read-modify-write on them.
 const NOT_WRITTEN_BACK: [&str; 2] = [
     // PowerDNS's API, which our clients do not call.
     "/api/v1/servers/{server}/zones/{zone}",
-    // The query selects the resource, and the client cannot read it.
+    // The query string selects the resource, and the client has no call that reads it.
     "/v1/boundaries",
 ];
 
@@ -29,7 +31,8 @@ fn tolerance_of(service: &str) -> Tolerance {
     }
 }
 
-/// The schema of the objects in a field: its own, its items' or that of the alternative to `null`.
+/// Returns the `$ref` of the object schema that a field holds, whether directly, as array items or as a
+/// nullable value.
 fn object_schema<'a>(document: &'a Value, schema: &'a Value) -> Option<&'a str> {
     if let Some(reference) = schema["$ref"].as_str() {
         let target = document.pointer(reference.trim_start_matches('#'))?;
@@ -43,7 +46,7 @@ fn object_schema<'a>(document: &'a Value, schema: &'a Value) -> Option<&'a str> 
     inner.find_map(|schema| object_schema(document, schema))
 }
 
-/// The schemas of a JSON body and of its fields, by JSON pointer.
+/// Returns the object schemas of a JSON body and of its top-level fields, keyed by JSON pointer.
 fn parts<'a>(document: &'a Value, body: &'a Value) -> BTreeMap<String, &'a str> {
     let Some(whole) = object_schema(document, &body["content"]["application/json"]["schema"]) else {
         return BTreeMap::new();
@@ -104,7 +107,7 @@ fn every_request_that_shares_a_type_with_its_resource_is_written_back() {
         assert_eq!(
             confirmed.len(),
             rules.len(),
-            "{service} has a rule for no operation"
+            "{service} has a rule that matches no operation"
         );
     }
     assert!(
@@ -113,7 +116,8 @@ fn every_request_that_shares_a_type_with_its_resource_is_written_back() {
     );
 }
 
-/// Adds the names of the fields below `schema` that are maps with entries of this JSON type.
+/// Adds to `names` every field in `schema`, at any depth, that is a map with values of the JSON type
+/// `entry_type`.
 fn collect_maps(schema: &Value, entry_type: &str, names: &mut BTreeSet<String>) {
     for item in schema.as_array().into_iter().flatten() {
         collect_maps(item, entry_type, names);

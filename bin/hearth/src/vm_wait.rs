@@ -10,13 +10,14 @@ use plasmavmc_client::types::{Vm, VmState};
 use crate::failure::fail;
 use crate::output::Progress;
 
-/// Longest wait where the user gives none.
+/// Timeout for commands that have no `--timeout` option.
 pub(crate) const WAIT_LIMIT: Duration = Duration::from_secs(300);
 pub(crate) const POLL: Duration = Duration::from_millis(250);
-/// A failure that lasts so long is reported; the node goes on trying.
+/// How long a VM may stay in the failed state before the wait returns an error. The node keeps retrying
+/// afterwards.
 const FAILED_FOR: Duration = Duration::from_secs(10);
 
-/// Polls through outages of PlasmaVMC.
+/// Polls until the VM has reached its desired state. Keeps polling while PlasmaVMC is unavailable.
 pub(crate) async fn wait_settled(
     client: &PlasmaClient,
     project: &Name,

@@ -1,4 +1,4 @@
-//! The commands of `hearth metal` that go through a machine's BMC.
+//! Arguments of the `hearth metal` commands that use a machine's BMC.
 
 use std::path::PathBuf;
 

@@ -1,4 +1,4 @@
-//! What can be typed after `hearth chainfire`.
+//! Arguments of `hearth chainfire`.
 
 use std::path::PathBuf;
 

@@ -45,7 +45,7 @@ fn role_sets() -> impl TypedValueParser<Value = RoleSet> {
         .try_map(|name| name.parse::<RoleSet>())
 }
 
-/// Passes a token where the list of processes does not show it.
+/// Environment variable for the join token. Unlike an argument, it does not appear in the process list.
 pub(crate) const TOKEN_VARIABLE: &str = "HEARTH_JOIN_TOKEN";
 
 #[derive(Args)]

@@ -155,7 +155,7 @@ pub(crate) enum Db {
     DeleteKey(DbKey),
 }
 
-/// Seconds; 0 stands for the cluster's setting.
+/// Parses a GC life time into seconds. `default` becomes 0, which selects the cluster's setting.
 fn gc_life_time(text: &str) -> Result<u64, String> {
     match text {
         "default" => Ok(0),

@@ -233,7 +233,7 @@ fn port(text: &str) -> Result<u16, String> {
     port.ok_or_else(|| format!("`{text}` is not a port from 1 to 65535"))
 }
 
-/// `HEAD`, or `HEAD` and a port behind `separator`.
+/// Splits `text` at `separator` into a prefix and an optional port.
 fn with_port(text: &str, separator: char) -> Result<(&str, Option<u16>), String> {
     match text.split_once(separator) {
         Some((head, tail)) => Ok((head, Some(port(tail)?))),

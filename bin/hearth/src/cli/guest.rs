@@ -1,4 +1,5 @@
-//! Arguments of the commands that reach into a guest, and of `metrics`.
+//! Arguments of the commands that access a guest (`exec`, `cp`, `ssh`), show its metrics or wait for it to
+//! boot.
 
 use std::ffi::OsString;
 

@@ -1,4 +1,4 @@
-//! The presentation of the command tree: grouped help, and the aliases that every resource shares.
+//! Groups the commands in `hearth help`, and adds the aliases that all resources share.
 
 use std::fmt::Write;
 
@@ -59,7 +59,7 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
 
 const ALIASES: [(&str, &str); 2] = [("list", "ls"), ("delete", "rm")];
 
-/// The command tree as users see it.
+/// Builds the complete command tree, with aliases, table options and grouped help.
 pub(crate) fn command() -> Command {
     let command = with_aliases(super::listing::with_table_options(Cli::command()));
     let mut template = String::from("{about-with-newline}\n{usage-heading} {usage}\n");

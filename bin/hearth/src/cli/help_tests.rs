@@ -1,4 +1,4 @@
-//! Keeps the help, the CLI reference and every mention of a command in step with the command tree.
+//! Checks that the help, the CLI reference and every mention of a command match the command tree.
 
 use std::fmt::Write;
 use std::fs;
@@ -8,7 +8,7 @@ use clap::Command;
 
 use super::help::{GROUPS, command};
 
-/// Commands of the script `./hearth`, which the program does not have.
+/// Commands that only the `./hearth` script implements, not this binary.
 const SCRIPT_COMMANDS: [&str; 2] = ["build", "metal image"];
 
 fn root() -> PathBuf {
@@ -43,7 +43,8 @@ fn standard_names_are_aliases() {
     }
 }
 
-/// Whether `words`, which follow `hearth`, name a command. Arguments and placeholders end the check.
+/// Returns whether `words`, which follow `hearth`, name a command. The check stops at the first argument or
+/// placeholder.
 fn exists(command: &Command, words: &[&str]) -> bool {
     let is_name = |word: &str| {
         word.starts_with(|c: char| c.is_ascii_lowercase())
@@ -61,7 +62,7 @@ fn exists(command: &Command, words: &[&str]) -> bool {
     }
 }
 
-/// The commands that a text names in backticks or at the start of a line, and that do not exist.
+/// Returns the nonexistent commands that `text` mentions in backticks or at the start of a line.
 fn unknown_commands(command: &Command, text: &str) -> Vec<String> {
     let lines = text.lines().map(|line| line.trim_start_matches("./"));
     let quoted = text.split('`').skip(1).map(|span| span.trim_start_matches("./"));
@@ -116,6 +117,7 @@ fn hints_and_docs_name_only_commands_that_exist() {
     assert_eq!(unknown.collect::<Vec<_>>(), Vec::<String>::new());
 }
 
+/// Appends the reference section for `command` and its subcommands to `page`.
 fn describe(command: &Command, path: &str, page: &mut String) {
     let level = if path.matches(' ').count() > 1 {
         "###"

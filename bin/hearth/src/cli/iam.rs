@@ -1,4 +1,4 @@
-//! The arguments of `hearth iam`.
+//! Arguments of `hearth iam`, `hearth project` and `hearth audit`.
 
 pub(crate) mod people;
 pub(crate) mod sso;

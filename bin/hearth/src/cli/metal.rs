@@ -1,4 +1,4 @@
-//! What can be typed after `hearth metal`.
+//! Arguments of `hearth metal`.
 
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
@@ -108,7 +108,7 @@ pub(crate) struct Dhcp {
     pub(crate) dns: Option<Ipv4Addr>,
 }
 
-/// It becomes a value in dnsmasq's configuration.
+/// Accepts only plain absolute paths, because the value is written into dnsmasq's configuration.
 fn tftp_root(text: &str) -> Result<String, &'static str> {
     let is_plain = text.starts_with('/')
         && text

@@ -1,4 +1,4 @@
-//! The command tree. Each resource has its arguments in a module of its own.
+//! The command tree. The arguments of each resource are defined in a separate module.
 
 pub(crate) mod backup;
 pub(crate) mod bmc;
@@ -63,7 +63,7 @@ pub(crate) use self::vm::*;
 pub(crate) use self::volume::*;
 use crate::output::Format;
 
-/// The heading of the options that every command takes.
+/// Help heading for the options that every command accepts.
 const GLOBAL: &str = "Global options";
 
 #[derive(Parser)]
@@ -100,7 +100,7 @@ pub(crate) struct Global {
 }
 
 impl Global {
-    /// `--project`, but not HEARTH_PROJECT.
+    /// Returns the project only if it was set with `--project`, not with `HEARTH_PROJECT`.
     pub(crate) fn project_flag(&self) -> Option<&Name> {
         let is_flag = |word: &str| word == "--project" || word.starts_with("--project=");
         let has_flag = std::env::args_os().any(|word| word.to_str().is_some_and(is_flag));

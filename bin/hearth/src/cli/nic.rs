@@ -107,7 +107,9 @@ pub(crate) struct CreateNics {
 }
 
 impl CreateNics {
-    /// The request's `nics`. The server refuses a primary NIC that is given twice.
+    /// Returns the `nics` of the create request. `--address` and `--mac` are merged into a `--nic index=0`
+    /// entry that sets neither. If that entry sets one, the primary NIC is sent twice and the server rejects
+    /// the request.
     pub(crate) fn into_requests(mut self) -> Vec<NicCreate> {
         if self.address.is_none() && self.mac.is_none() {
             return self.nic;
@@ -131,7 +133,8 @@ fn allowed_address(text: &str) -> Result<AllowedAddress, String> {
     }
 }
 
-/// Bits per second; 0 for no limit. The unit is required, because other tools count in bytes.
+/// Parses a rate into bits per second; 0 means no limit. The unit is required, because other tools count in
+/// bytes.
 fn rate(text: &str) -> Result<u64, String> {
     if matches!(text, "none" | "0") {
         return Ok(0);
@@ -163,7 +166,7 @@ fn nic(text: &str) -> Result<NicCreate, String> {
     }
     let mut nic = NicCreate::default();
     let mut unfiltered = None;
-    // An empty text is a NIC in the shared network.
+    // An empty string describes a NIC in the shared network.
     for item in text.split_terminator(',') {
         let (key, value) = item.split_once('=').unwrap_or(("network", item));
         let set = match key {

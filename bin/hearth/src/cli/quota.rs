@@ -111,7 +111,7 @@ pub(crate) struct QuotaSet {
 }
 
 impl QuotaSet {
-    /// The limits that were given.
+    /// Returns the limits that were specified on the command line.
     pub(crate) fn settings(&self) -> Vec<(ResourceKind, QuotaSetting)> {
         let all = [
             (ResourceKind::Vms, self.vms),
@@ -148,6 +148,7 @@ impl QuotaSet {
     }
 }
 
+/// The value of one quota option: `default` to inherit the default limit, or an explicit limit.
 #[derive(Clone, Copy)]
 pub(crate) enum QuotaSetting {
     Default,
@@ -168,7 +169,7 @@ fn size_setting(text: &str) -> Result<QuotaSetting, String> {
     }
 }
 
-/// A limit of a quota, or that there is none.
+/// A quota limit. `None` means unlimited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Limit(pub(crate) Option<u64>);
 

@@ -27,7 +27,7 @@ impl Selector {
 #[derive(Clone)]
 struct Requirement {
     key: String,
-    /// `None`: any value.
+    /// `None` matches any value.
     value: Option<String>,
     negated: bool,
 }
@@ -45,12 +45,13 @@ impl FromStr for Requirement {
             ),
             None => (text, text.strip_prefix('!'), None),
         };
-        // `env!=$UNSET` would select nearly everything.
+        // Reject an empty value: `env!=$UNSET`, with an unset shell variable, would select nearly everything.
         if negated_key.is_some() && value == Some("") {
             return Err("`!=` needs a value".to_owned());
         }
         let key = negated_key.unwrap_or(key).trim().to_ascii_lowercase();
         let value = value.map(str::to_owned);
+        // Validate the key and the value by the rules for labels.
         Labels::try_from(BTreeMap::from([(key.clone(), value.clone().unwrap_or_default())]))
             .map_err(|error| error.to_string())?;
         Ok(Self {

@@ -1,4 +1,4 @@
-//! Parsers of argument values: sizes, durations, labels.
+//! Parsers for argument values such as sizes, durations and labels.
 
 use std::ops::RangeInclusive;
 
@@ -14,7 +14,7 @@ pub(crate) fn restart_policy(text: &str) -> Result<RestartPolicy, &'static str> 
     found.ok_or("use on-failure, always or never")
 }
 
-/// `KEY=VALUE`.
+/// Parses `KEY=VALUE`.
 pub(crate) fn pair(text: &str) -> Result<(String, String), String> {
     let (key, value) = text
         .split_once('=')
@@ -22,7 +22,7 @@ pub(crate) fn pair(text: &str) -> Result<(String, String), String> {
     Ok((key.to_owned(), value.to_owned()))
 }
 
-/// `KEY=VALUE`, or `KEY-` to take it away.
+/// Parses `KEY=VALUE`, which sets a label, or `KEY-`, which removes it.
 pub(crate) fn label_change(text: &str) -> Result<(String, Option<String>), String> {
     match text.strip_suffix('-').filter(|key| !key.contains('=')) {
         Some(key) => Ok((key.to_owned(), None)),
@@ -32,10 +32,10 @@ pub(crate) fn label_change(text: &str) -> Result<(String, Option<String>), Strin
     }
 }
 
-/// A duration in whole seconds: `90s`, `30m`, `1h 30m`, `2days`.
+/// Parses a duration such as `90s`, `30m`, `1h 30m` or `2days` into whole seconds.
 pub(crate) fn seconds(text: &str) -> Result<u64, String> {
     let hint = "use a duration such as 30m, 1h30m or 2d";
-    // To humantime `M` is a month, which is too easily typed for minutes.
+    // humantime reads `M` as months, but users easily type it when they mean minutes.
     if text.contains('M') {
         return Err(format!("`M` is ambiguous; {hint}"));
     }
@@ -46,11 +46,12 @@ pub(crate) fn seconds(text: &str) -> Result<u64, String> {
     }
 }
 
-/// As [`seconds`], for options where a bare number means seconds.
+/// Like [`seconds`], but also accepts a bare number of seconds.
 pub(crate) fn duration<T: TryFrom<u64>>(text: &str) -> Result<T, String> {
     duration_in(0..=u64::MAX)(text)
 }
 
+/// Returns a parser like [`duration`] that accepts only durations within `range`, in seconds.
 pub(crate) fn duration_in<T: TryFrom<u64>>(
     range: RangeInclusive<u64>,
 ) -> impl Fn(&str) -> Result<T, String> + Clone {
@@ -63,7 +64,7 @@ pub(crate) fn duration_in<T: TryFrom<u64>>(
     }
 }
 
-/// A point in time as Unix seconds, from Unix seconds, RFC 3339, or a duration before now.
+/// Parses Unix seconds, an RFC 3339 time or a duration before now, and returns Unix seconds.
 pub(crate) fn moment(text: &str) -> Result<u64, String> {
     let timestamp = OffsetDateTime::parse(text, &Rfc3339).ok();
     let timestamp = timestamp.and_then(|time| u64::try_from(time.unix_timestamp()).ok());
@@ -73,10 +74,10 @@ pub(crate) fn moment(text: &str) -> Result<u64, String> {
     })
 }
 
-/// `256MiB`, `1.5GiB`, `2GB`, `2Gi`, `2G` or a number of bytes.
+/// Parses a size such as `256MiB`, `1.5GiB`, `2GB`, `2Gi`, `2G` or a number of bytes.
 ///
-/// Every unit is a power of 1024, GB too, as in QEMU, Proxmox and Docker. Memory and volumes come in whole MiB, so a fraction
-/// of a larger unit is rounded up to that.
+/// Every unit, including GB, is a power of 1024, as in QEMU, Proxmox and Docker. Memory and volumes are
+/// allocated in whole MiB, so a fraction of a larger unit is rounded up to the next MiB.
 pub(crate) fn size(text: &str) -> Result<u64, String> {
     const MAX_DECIMALS: usize = 9;
     let text = text.trim();
@@ -101,6 +102,8 @@ pub(crate) fn size(text: &str) -> Result<u64, String> {
     if shift == 0 && !fraction.is_empty() {
         return Err("a fraction needs a unit, as in 1.5GiB".to_owned());
     }
+    // Avoid floating point: parse the digits without the decimal point, and divide by the power of ten
+    // afterwards.
     let scaled: u64 = Some(format!("{whole}{fraction}"))
         .filter(|_| fraction.len() <= MAX_DECIMALS && fraction.bytes().all(|b| b.is_ascii_digit()))
         .and_then(|number| number.parse().ok())

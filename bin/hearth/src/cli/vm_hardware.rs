@@ -50,7 +50,7 @@ pub(crate) struct HardwareArgs {
     cdrom_drives: Option<u8>,
 }
 
-/// A value of one of the API's enums.
+/// Returns a parser that accepts one of `words` and deserializes it into an API enum.
 fn one_of<T: DeserializeOwned + Clone + Send + Sync + 'static>(
     words: &[&'static str],
 ) -> impl TypedValueParser<Value = T> + use<T> {
@@ -67,7 +67,7 @@ pub(super) fn nic_model() -> impl TypedValueParser<Value = NicModel> {
 }
 
 impl HardwareArgs {
-    /// The settings that the options return to their defaults.
+    /// Returns the names of the settings that these options reset to their defaults.
     pub(super) fn reset(&self) -> impl Iterator<Item = &'static str> {
         let all = [
             ("volume_buses", self.volume_bus == [DiskBus::Virtio]),
@@ -78,9 +78,9 @@ impl HardwareArgs {
             .filter_map(|(name, is_reset)| is_reset.then_some(name))
     }
 
-    /// Changes the settings whose options were given.
+    /// Applies the specified options to `settings`, leaving the other settings unchanged.
     pub(crate) fn apply(&self, settings: &mut VmSettings) {
-        // Each of these two follows the other, unless both are given.
+        // Secure Boot requires UEFI. If only one of the two options is specified, adjust the other to match.
         match (self.firmware, self.secure_boot) {
             (None, Some(true)) => settings.firmware = Some(Firmware::Uefi),
             (Some(Firmware::Bios), None) => settings.secure_boot = Some(false),
@@ -106,7 +106,7 @@ impl HardwareArgs {
     }
 }
 
-/// A setting as its option spells it; empty if it is not set.
+/// Formats a setting for display, or returns an empty string if it is unset.
 pub(crate) fn word(value: &impl Serialize) -> String {
     match serde_json::to_value(value).unwrap_or_default() {
         Value::Null => String::new(),
@@ -116,7 +116,7 @@ pub(crate) fn word(value: &impl Serialize) -> String {
     }
 }
 
-/// The rows of `hearth vm show` and `hearth image show`.
+/// Returns the hardware rows for `hearth vm show` and `hearth image show`.
 pub(crate) fn rows(settings: &VmSettings) -> [(&'static str, String); 11] {
     let boot_order: Vec<_> = settings.boot_order.iter().map(word).collect();
     [

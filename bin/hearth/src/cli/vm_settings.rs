@@ -55,7 +55,8 @@ fn duration_or_default(text: &str) -> Result<OrDefault, String> {
 }
 
 impl SettingsArgs {
-    /// The merge patch of the given options. It does not depend on the VM, so a repeated command sends the same request.
+    /// Returns a JSON merge patch for the specified options. The patch does not depend on the VM's state, so
+    /// a repeated command sends the same request.
     pub(crate) fn patch(&self) -> Result<serde_json::Map<String, serde_json::Value>> {
         let mut given = VmSettings::default();
         self.apply(&mut given)?;
@@ -65,7 +66,7 @@ impl SettingsArgs {
                 .reset()
                 .map(|name| (name.to_owned(), serde_json::Value::Null)),
         );
-        // `false` is the default, which the settings omit.
+        // `to_map` omits `false` because it is the default, so insert the value explicitly.
         if let Some(protected) = self.deletion_protection {
             patch.insert("deletion_protection".to_owned(), protected.into());
         }
@@ -74,12 +75,12 @@ impl SettingsArgs {
             ("start_delay_s", self.start_delay),
             ("shutdown_timeout_s", self.shutdown_timeout),
         ] {
-            patch.extend(option.map(|given| (name.to_owned(), given.0.into())));
+            patch.extend(option.map(|value| (name.to_owned(), value.0.into())));
         }
         Ok(patch)
     }
 
-    /// Changes the settings whose options were given.
+    /// Applies the specified options to `settings`, leaving the other settings unchanged.
     pub(crate) fn apply(&self, settings: &mut VmSettings) -> Result<()> {
         settings.cpu_model = self.cpu_model.clone().or_else(|| settings.cpu_model.take());
         settings.machine_type = self.machine_type.clone().or_else(|| settings.machine_type.take());
@@ -98,15 +99,15 @@ impl SettingsArgs {
     }
 }
 
-/// The rows of `hearth vm show`. Empty values are not printed.
+/// Returns the settings rows for `hearth vm show`. Rows with an empty value are not printed.
 pub(crate) fn rows(settings: &VmSettings) -> Vec<(&'static str, String)> {
-    let on = |on: bool| if on { "on" } else { "" }.to_owned();
+    let flag = |enabled: bool| if enabled { "on" } else { "" }.to_owned();
     let number = |value: Option<u32>, unit| value.map(|value| format!("{value}{unit}")).unwrap_or_default();
     let mut rows = vec![
         ("start order", number(settings.start_order, "")),
         ("start delay", number(settings.start_delay_s, " s")),
         ("shutdown timeout", number(settings.shutdown_timeout_s, " s")),
-        ("deletion protection", on(settings.deletion_protection)),
+        ("deletion protection", flag(settings.deletion_protection)),
         ("cpu model", settings.cpu_model.clone().unwrap_or_default()),
         (
             "max cpus",

@@ -1,6 +1,9 @@
-//! `hearth up --address NEW` on an existing node: a machine moves, or a single machine becomes a cluster that others can join.
+//! Changes the address of an existing node (`hearth up --address NEW`), either because the machine has moved
+//! or so that other machines can join a single-machine cluster.
 //!
-//! Guests keep running. The services stop, get certificates for the new address, and start again; then Chainfire is told.
+//! Guests keep running. The services stop, get certificates for the new address and start again. Then the
+//! peer URL of the node's Chainfire member is updated. A marker file records that this update is pending, so
+//! the next `hearth up` completes it after an interruption.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -21,16 +24,18 @@ use super::{init, services};
 use crate::failure::fail;
 use crate::output::{Progress, note};
 
+/// Timeout for the best-effort attempt to update the peer URL before the services stop.
 const EARLY_LIMIT: Duration = Duration::from_secs(10);
 const ANNOUNCE_LIMIT: Duration = Duration::from_secs(120);
 const POLL: Duration = Duration::from_millis(500);
 
-/// Exists until Chainfire knows the new address.
+/// Returns the path of the marker file, which exists until Chainfire has accepted the new address.
 fn marker(layout: &Layout) -> PathBuf {
     layout.data.join("conf/.address-changed")
 }
 
-/// Does nothing unless there is a node with another address, or without one.
+/// Stops the services and saves the new address. Does nothing if there is no node yet, or if it already has
+/// this address.
 pub(crate) async fn change(data: &Path, address: IpAddr) -> Result<()> {
     if !Layout::exists(data) {
         return Ok(());
@@ -48,7 +53,8 @@ pub(crate) async fn change(data: &Path, address: IpAddr) -> Result<()> {
             ));
         }
         durable::write(&marker(&layout), b"", 0o666).context("cannot write to conf/")?;
-        // Of two members neither can decide alone, so this works only while the old address does.
+        // Try the update now, while the old address may still work. In a two-member cluster the other member
+        // has no quorum without this one, so the update cannot commit later.
         let _ = tokio::time::timeout(EARLY_LIMIT, update_member(&layout, address)).await;
     }
     services::stop(&layout).await?;
@@ -57,7 +63,8 @@ pub(crate) async fn change(data: &Path, address: IpAddr) -> Result<()> {
     Ok(())
 }
 
-/// Tells Chainfire of a changed address, once this node's member runs.
+/// Sends a pending address change to Chainfire, retrying until it is accepted. This node's member must be
+/// running.
 pub(crate) async fn announce(layout: &Layout) -> Result<()> {
     let Some(address) = layout.spec.address.filter(|_| marker(layout).exists()) else {
         return Ok(());
@@ -78,10 +85,11 @@ pub(crate) async fn announce(layout: &Layout) -> Result<()> {
     durable::remove_file(&marker(layout)).context("cannot write to conf/")
 }
 
+/// Sets the peer URL of this node's Chainfire member to `address`, unless the member already has that URL.
 async fn update_member(layout: &Layout, address: IpAddr) -> Result<()> {
     let identity = Identity::load(&layout.tls(&layout.operator()))?;
     let local = format!("127.0.0.1:{}", layout.port(roles::CHAINFIRE_CLIENT));
-    // Not linearizable: the leader cannot reach this member yet.
+    // Use a non-linearizable read, because the leader may not be able to reach this member yet.
     let mut cluster = ClusterClient::new(channel(&local, Some(&identity), &ChannelOptions::default())?);
     let listed = cluster
         .member_list(MemberListRequest { linearizable: false })
@@ -103,7 +111,7 @@ async fn update_member(layout: &Layout, address: IpAddr) -> Result<()> {
         SocketAddr::new(address, layout.port(roles::CHAINFIRE_PEER))
     );
     let client = Client::connect(&ClientConfig::new(endpoints), Some(identity))?;
-    // A read first, because only reads fail over from a member that does not respond.
+    // Send a read first, because only reads fail over from an unresponsive member.
     let members = client.member_list().await?;
     if !members
         .iter()

@@ -1,4 +1,5 @@
-//! The two kinds of installer that `hearth metal publish` takes: the Debian-based one, and that of `nix build ./nix#netboot`.
+//! Locates the installer files for `hearth metal publish`. The installer is either Debian-based or the result
+//! of `nix build ./nix#netboot`.
 
 use std::path::{Path, PathBuf};
 
@@ -13,9 +14,9 @@ const NIXOS_SCRIPT: &str = "netboot.ipxe";
 /// An installer's files.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct BootImage {
-    /// By the names that they are served under.
+    /// The name that each file is served under, and its local path.
     pub(super) files: Vec<(&'static str, PathBuf)>,
-    /// What the kernel needs to start it.
+    /// Kernel arguments that the installer needs in order to boot.
     pub(super) kernel_args: Vec<String>,
 }
 
@@ -55,7 +56,8 @@ impl BootImage {
             .find_map(|line| line.trim().strip_prefix("kernel "))?
             .split_whitespace();
         let kernel = directory.join(words.next()?);
-        // Kindling's script names the initrd itself, and sets no iPXE variable.
+        // Drop `initrd=` and iPXE variables: Kindling's boot script names the initrd itself and sets no
+        // variables.
         let words = words.filter(|word| !word.starts_with("initrd=") && !word.starts_with("${"));
         let kernel_args: Vec<String> = words.map(str::to_owned).collect();
         kernel_args

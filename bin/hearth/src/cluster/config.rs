@@ -115,6 +115,7 @@ fn names(processes: &[Process]) -> String {
         .join(", ")
 }
 
+/// Parses arguments of the forms `KEY VALUE` and `KEY=VALUE`.
 fn pairs(words: &[String]) -> Result<Vec<(&str, &str)>> {
     let mut words = words.iter();
     let mut pairs = vec![];
@@ -128,7 +129,8 @@ fn pairs(words: &[String]) -> Result<Vec<(&str, &str)>> {
     Ok(pairs)
 }
 
-/// The ways to read a value, most specific first: as TOML, as text, and as a comma-separated list of either.
+/// Returns the possible interpretations of a value, most specific first: TOML, plain text, and a
+/// comma-separated list of either.
 fn readings(text: &str) -> Vec<Value> {
     let scalar = |text: &str| text.parse().unwrap_or_else(|_| Value::from(text));
     let list = text
@@ -137,7 +139,8 @@ fn readings(text: &str) -> Vec<Value> {
         .filter(|item| !item.is_empty())
         .map(scalar);
     let mut all = vec![scalar(text)];
-    // Brackets and quotes show that TOML was meant; a mistake in it must not be stored as text.
+    // A leading bracket or quote means that the user intended TOML, so a syntax error must not be stored as
+    // text. An IPv6 socket address is the exception.
     if !text.starts_with(['[', '{', '"', '\'']) || text.parse::<std::net::SocketAddr>().is_ok() {
         all.extend([Value::from(text), Value::Array(list.collect())]);
     }
@@ -166,7 +169,7 @@ fn validate(spec: &Path, options: &[&str]) -> Result<usize> {
     ))
 }
 
-/// Checks a changed spec as a whole, without writing it to its place.
+/// Validates a changed spec as a whole, using a temporary file so that the saved spec stays untouched.
 fn check(old: &Layout, file: &SpecFile) -> Result<Layout> {
     let new = Layout::new(&old.data, file.parse()?)?;
     new.spec.validate()?;
@@ -195,7 +198,8 @@ fn check(old: &Layout, file: &SpecFile) -> Result<Layout> {
     outcome.map(|_| new)
 }
 
-/// Sets `key` to the first reading of `text` that `accept` takes. Fails with the error of the first reading.
+/// Sets `key` to the first interpretation of `text` that `accept` allows. If none is allowed, returns the
+/// error for the first.
 fn set(file: &mut SpecFile, key: &str, text: &str, accept: impl Fn(&SpecFile) -> Result<()>) -> Result<()> {
     let mut first_error = None;
     for value in readings(text) {
@@ -215,7 +219,7 @@ fn set(file: &mut SpecFile, key: &str, text: &str, accept: impl Fn(&SpecFile) ->
     Err(first_error.unwrap_or_else(|| anyhow::anyhow!("`{key}` has no value")))
 }
 
-/// The spec with the changes; a value of `None` unsets its key.
+/// Applies `changes` to a copy of the spec and validates the result. A value of `None` unsets its key.
 fn changed_spec(old: &Layout, changes: &[(&str, Option<&str>)]) -> Result<Layout> {
     let mut file = SpecFile::of(&old.data, &old.spec)?;
     for (key, text) in changes {
@@ -226,7 +230,9 @@ fn changed_spec(old: &Layout, changes: &[(&str, Option<&str>)]) -> Result<Layout
             }
             continue;
         };
-        // Only `hearthd` knows the type of an override. Keys that are valid only together are checked at the end.
+        // Only `hearthd` knows the type of an override, so validate each interpretation with it. If none
+        // passes, set the key anyway: it may be valid only together with a later key, which the final check
+        // decides.
         let checked = set(&mut file, key, text, |changed| check(old, changed).map(drop));
         if checked.is_err() {
             set(&mut file, key, text, |_| Ok(()))?;
@@ -235,7 +241,7 @@ fn changed_spec(old: &Layout, changes: &[(&str, Option<&str>)]) -> Result<Layout
     check(old, &file)
 }
 
-/// Refuses a new directory for volumes or backups that would lose them.
+/// Rejects a changed volume or backup directory if it is on volatile storage, where the data would be lost.
 fn check_directories(old: &Layout, new: &Layout) -> Result<()> {
     for process in new.processes() {
         let key = match process.role.name {
@@ -268,7 +274,8 @@ fn check_directories(old: &Layout, new: &Layout) -> Result<()> {
 }
 
 async fn change(data: &Path, changes: &[(&str, Option<&str>)], restart: bool) -> Result<()> {
-    // One change at a time, or one of two concurrent changes would be lost.
+    // Lock the data directory before loading the spec, or one of two concurrent changes would be lost. A
+    // locking error is reported after the load, which has the better message for a missing node.
     let lock = File::open(data).and_then(|directory| directory.lock().map(|()| directory));
     let old = Layout::load(data)?;
     let lock = lock.with_context(|| format!("cannot lock `{}`", data.display()))?;
@@ -314,7 +321,7 @@ async fn change(data: &Path, changes: &[(&str, Option<&str>)], restart: bool) ->
     Ok(())
 }
 
-/// The running processes that were started with another configuration, in start order.
+/// Returns the running processes whose configuration has changed since they started, in start order.
 fn outdated(layout: &Layout) -> Vec<Process> {
     let mut processes = layout.processes();
     processes.retain(|process| {

@@ -1,4 +1,5 @@
-//! The control sockets of agents and guards: HTTP over a Unix socket, for the local operator only.
+//! Client for the control sockets of agents and guards (fencing agents). They serve HTTP over a Unix socket,
+//! to the local operator only.
 
 use std::path::Path;
 use std::time::Duration;
@@ -10,7 +11,8 @@ use serde::Deserialize;
 
 const RESPONSE_LIMIT: Duration = Duration::from_secs(20);
 
-/// Whether the agent responds. One that hangs still accepts connections.
+/// Returns whether the agent responds to a request. Connecting is not enough, because a hung agent still
+/// accepts connections.
 pub(crate) async fn responds(socket: &Path) -> bool {
     matches!(
         tokio::time::timeout(RESPONSE_LIMIT, request(socket, "GET", "/guests")).await,
@@ -18,16 +20,17 @@ pub(crate) async fn responds(socket: &Path) -> bool {
     )
 }
 
-/// Whether the cluster lists the agent's node. `None` if the agent does not say, as an older one.
+/// Returns whether the agent's node is registered with the cluster, or `None` if the agent does not report
+/// it, as older agents do not.
 pub(crate) async fn is_registered(socket: &Path) -> Option<bool> {
     monitor_probe::control::is_registered(socket, RESPONSE_LIMIT)
         .await
         .ok()?
 }
 
-/// Shuts the agent's guests down, and powers off those that take too long.
+/// Shuts down the agent's guests, and powers off those that exceed the per-guest or the total timeout.
 pub(crate) async fn stop_guests(socket: &Path, guest_s: u64, total_s: u64) -> Result<StopReport> {
-    // An older agent refuses the second parameter.
+    // Older agents, which do not report their registration, reject the `total_s` parameter.
     let path = match is_registered(socket).await {
         Some(_) => format!("/stop-guests?deadline_s={guest_s}&total_s={total_s}"),
         None => format!("/stop-guests?deadline_s={}", guest_s.min(total_s)),
@@ -41,14 +44,14 @@ pub(crate) async fn stop_guests(socket: &Path, guest_s: u64, total_s: u64) -> Re
     serde_json::from_str(&body).with_context(|| format!("cannot parse the agent's response: {body}"))
 }
 
-/// What a guard says of itself.
+/// A guard's response to `GET /status`.
 #[derive(Debug, Clone, Default, Deserialize)]
 pub(crate) struct GuardStatus {
     pub(crate) memory: String,
     pub(crate) standing: GuardStanding,
 }
 
-/// How it stands with the node's lease and its movable guests.
+/// The state of the node's fencing lease and of its HA guests.
 #[derive(Debug, Clone, Default, Deserialize)]
 pub(crate) struct GuardStanding {
     pub(crate) level: String,
@@ -63,7 +66,7 @@ pub(crate) struct GuardStanding {
 }
 
 impl GuardStanding {
-    /// In one line, for people.
+    /// Returns a one-line summary for display.
     pub(crate) fn line(&self) -> String {
         let lease = match (self.fenced, self.lease_held) {
             (true, _) => "fenced: its HA guests may run elsewhere".to_owned(),
@@ -82,7 +85,6 @@ impl GuardStanding {
     }
 }
 
-/// Asks a guard how it stands.
 pub(crate) async fn guard_status(socket: &Path) -> Result<GuardStatus> {
     let call = request(socket, "GET", "/status");
     let body = tokio::time::timeout(Duration::from_secs(2), call)

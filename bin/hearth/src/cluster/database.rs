@@ -1,4 +1,5 @@
-//! Whether FlareDB can be used. Its processes report ready long before a placement driver leads and the regions have leaders.
+//! Waits until FlareDB is usable. Its processes report ready long before the placement drivers and the
+//! regions have elected leaders.
 
 use std::time::{Duration, Instant};
 
@@ -14,10 +15,11 @@ use crate::output::{Progress, note};
 
 /// How long elections may take after the processes have started.
 const READY_LIMIT: Duration = Duration::from_secs(90);
-/// How long the placement driver may take to answer.
+/// Timeout for an ordinary call to the placement driver.
 const CALL_LIMIT: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(300);
-/// A store reports every second; one that was silent for this long leads nothing.
+/// Stores send a heartbeat every second. A store that has missed them for this long does not count as the
+/// leader of any region.
 const SILENT_S: u64 = 5;
 
 #[derive(Debug, PartialEq, Eq)]
@@ -29,12 +31,13 @@ enum Readiness {
     Unavailable(String),
 }
 
-/// The placement drivers, as the operator of this machine.
+/// Returns a placement driver client that uses this machine's operator certificate.
 pub(crate) fn placement_driver(layout: &Layout) -> Result<Pd> {
     connect(layout, CALL_LIMIT)
 }
 
-/// The same for calls that wait for an election, or change many regions.
+/// Like [`placement_driver`], with a longer timeout for calls that wait for an election or change many
+/// regions.
 pub(crate) fn patient_placement_driver(layout: &Layout) -> Result<Pd> {
     connect(layout, READY_LIMIT)
 }
@@ -48,7 +51,8 @@ fn connect(layout: &Layout, limit: Duration) -> Result<Pd> {
     )?)
 }
 
-/// Waits until `hearth db create` works, or says why it does not.
+/// Waits until `hearth db create` would succeed, or returns the reason after the timeout. If only the regions
+/// of existing databases lack a leader, prints a warning instead.
 pub(crate) async fn wait_ready(layout: &Layout) -> Result<()> {
     if !layout.spec.runs("flaredb-pd") {
         return Ok(());
@@ -95,7 +99,8 @@ async fn readiness(pd: &Pd) -> Readiness {
     }
 }
 
-/// `not_ready` is the placement driver's own reason for not creating databases; one of an older release gives none.
+/// Derives the readiness from FlareDB's status. `not_ready` is the placement driver's own reason for refusing
+/// to create databases; older releases leave it empty.
 fn judge(status: &StatusReply, not_ready: &str) -> Readiness {
     let (live, silent): (Vec<_>, Vec<_>) = status
         .stores
@@ -105,7 +110,7 @@ fn judge(status: &StatusReply, not_ready: &str) -> Readiness {
     let leaderless = regions
         .iter()
         .filter(|region| live.iter().all(|store| store.store != region.leader));
-    // New databases are cut from regions that belong to no keyspace.
+    // New databases are split off the regions that belong to no keyspace.
     let blocks_creation = leaderless.clone().any(|region| region.keyspace.is_none());
     let mut problems = Vec::new();
     if !not_ready.is_empty() {
@@ -147,7 +152,7 @@ mod tests {
                 silent_s,
                 ..StoreStatus::default()
             }],
-            // An empty message is one region over all keys.
+            // A default region covers all keys.
             regions: vec![RegionStatus {
                 leader,
                 ..RegionStatus::default()

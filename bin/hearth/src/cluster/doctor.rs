@@ -25,10 +25,11 @@ use crate::host_features;
 use crate::output::{Output, Row, bytes};
 use crate::processes::{Known, holder_of};
 
+/// Health checks whose critical findings mean that the API is down.
 const API_BLOCKERS: [&str; 2] = ["chainfire-no-quorum", "services-stopped"];
 const LEAST_DISK: u64 = 5 << 30;
 const LEAST_MEMORY_MIB: u64 = 2048;
-/// 2026-01-01: a clock before this build's year makes certificates invalid.
+/// 2026-01-01. A clock that reads earlier than this is wrong, and makes certificates invalid.
 const EARLIEST_CLOCK_S: u64 = 1_767_225_600;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -115,22 +116,22 @@ fn of_cluster(report: HealthReport) -> Vec<Finding> {
     let summary = report
         .healthy
         .then(|| finding("cluster", Verdict::Ok, summary, ""));
-    let findings = report.findings.into_iter().map(|found| Finding {
-        check: found.check,
-        verdict: match found.severity {
+    let findings = report.findings.into_iter().map(|reported| Finding {
+        check: reported.check,
+        verdict: match reported.severity {
             Severity::Critical => Verdict::Fault,
             Severity::Warning => Verdict::Warning,
         },
-        found: found.cause,
-        cure: found.fix,
-        node: found.node,
+        found: reported.cause,
+        cure: reported.fix,
+        node: reported.node,
     });
     summary.into_iter().chain(findings).collect()
 }
 
-/// This machine, and its cluster if it has one.
+/// Checks this machine and, if it has a node, its cluster.
 async fn of_machine(data: &Path, options: &ClusterOptions, context: &Context) -> Result<Vec<Finding>> {
-    // The options describe only a node that does not exist yet.
+    // The command-line options apply only if the node does not exist yet.
     let options = if Layout::exists(data) {
         &ClusterOptions::default()
     } else {
@@ -157,7 +158,7 @@ async fn of_machine(data: &Path, options: &ClusterOptions, context: &Context) ->
     findings.extend([disk(data), clock()]);
     findings.extend(ports(&layout));
     findings.extend(guards(&layout).await);
-    // There is no node yet, or its spec was reported above.
+    // If the probe cannot be opened, there is no node yet, or its invalid spec was reported above.
     let Ok(probe) = Probe::open(data) else {
         return Ok(findings);
     };
@@ -171,7 +172,8 @@ async fn of_machine(data: &Path, options: &ClusterOptions, context: &Context) ->
         ),
     });
     let mut report = health::report(Some(&probe), context).await?;
-    // These ask the API, which takes long to fail.
+    // The following checks call the API, so skip them if it is down: each call would take a long time to
+    // fail.
     let api_is_down = report
         .critical()
         .any(|found| API_BLOCKERS.contains(&found.check.as_str()));
@@ -229,7 +231,7 @@ async fn packages() -> Vec<Finding> {
 
 fn kvm() -> Finding {
     match std::fs::File::options().read(true).write(true).open("/dev/kvm") {
-        // Whether real kernels run under it is tried by the agents; see the line about nodes.
+        // The agents test whether a real kernel boots under KVM; the `node` finding reports the result.
         Ok(_) => finding("/dev/kvm", Verdict::Ok, "available", ""),
         Err(error) => finding(
             "/dev/kvm",
@@ -332,7 +334,7 @@ fn ports(layout: &Layout) -> Vec<Finding> {
     findings
 }
 
-/// The nodes' guards, if the cluster runs here.
+/// Checks each guard that is running on this machine.
 async fn guards(layout: &Layout) -> Vec<Finding> {
     let mut findings = vec![];
     for process in layout.processes_of("guard") {
@@ -354,7 +356,8 @@ async fn guards(layout: &Layout) -> Vec<Finding> {
     findings
 }
 
-/// What the agents found out about this machine, if the cluster runs and somebody is signed in.
+/// Reports the accelerator and the missing host features of each node. Returns nothing if the API is
+/// unreachable or the user is not signed in.
 async fn nodes(context: &Context) -> Vec<Finding> {
     let Ok(client) = context.plasmavmc().await else {
         return vec![];
@@ -382,7 +385,8 @@ async fn nodes(context: &Context) -> Vec<Finding> {
     nodes.chain(missing).collect()
 }
 
-/// One finding for each missing feature and reason, with the nodes that it applies to. KVM has its own finding.
+/// Returns one finding for each pair of missing feature and reason, listing the affected nodes. KVM is
+/// reported separately.
 async fn missing_host_features(client: &PlasmaClient, nodes: &[Node]) -> Vec<Finding> {
     let mut missing: BTreeMap<(String, String), Vec<&str>> = BTreeMap::new();
     for node in nodes {

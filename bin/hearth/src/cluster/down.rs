@@ -15,10 +15,11 @@ use crate::failure::fail;
 use crate::output::{Progress, note};
 use crate::processes::{Known, that_use};
 
-/// How long the supervisor may take for all its processes.
+/// How long the supervisor may take to stop all its processes.
 const SUPERVISOR_LIMIT: Duration = Duration::from_secs(120);
 const PROCESS_LIMIT: Duration = Duration::from_secs(20);
-/// For all guests together. systemd forces a reboot that takes 30 minutes.
+/// Default time for all guests together to shut down. It is below the 30 minutes after which systemd forces a
+/// reboot.
 const GUESTS_LIMIT_S: u64 = 1200;
 const POLL: Duration = Duration::from_millis(100);
 
@@ -49,7 +50,8 @@ pub(crate) async fn run(data: &Path, options: &Down) -> Result<()> {
         supervisor.signal(Signal::SIGTERM);
         wait_gone(supervisor, SUPERVISOR_LIMIT).await;
     }
-    // The processes of a killed supervisor keep running. Those that the spec does not name stop first, then the stages.
+    // If the supervisor was killed, its processes are still running. Stop those that are not in the spec
+    // first, then the rest in reverse start order.
     let pid_files = std::fs::read_dir(layout.data.join("run"))
         .into_iter()
         .flatten()
@@ -74,7 +76,7 @@ pub(crate) async fn run(data: &Path, options: &Down) -> Result<()> {
     if let Some(Err(error)) = Units::of(&layout).map(|units| units.stop()) {
         progress.done(format!("warning: {error:#}"));
     }
-    // Those that the agent could not stop, or that a restarted agent has started again.
+    // Stop the guests that the agent failed to stop, or that a restarted agent has started again.
     let deadline = deadline.max(Instant::now() + Duration::from_secs(guest_s));
     stop_guests::run(&layout, guest_s, deadline, &mut progress).await;
     drop(progress);
@@ -87,6 +89,7 @@ pub(crate) async fn run(data: &Path, options: &Down) -> Result<()> {
     Ok(())
 }
 
+/// Returns whether the process exited within the timeout.
 pub(super) async fn wait_gone(process: Known, limit: Duration) -> bool {
     let begin = Instant::now();
     while process.is_alive() {
@@ -123,16 +126,16 @@ fn restore_host(layout: &Layout) -> Result<()> {
             ));
         }
     }
-    // The parent of the guests' cgroups. The kernel refuses while it is in use.
+    // Remove the parent of the guests' cgroups. The kernel refuses while it is in use, so ignore errors.
     let _ = std::fs::remove_dir("/sys/fs/cgroup/hearth");
     Ok(())
 }
 
-/// Nothing of ours may be left, guests included.
+/// Fails if any process of this node, including a guest, is still running.
 fn verify(layout: &Layout) -> Result<()> {
     let mut left = std::collections::BTreeSet::from_iter(that_use(&layout.data));
     for agent in layout.processes_of("agent") {
-        // It may be a link to another disk.
+        // The agent's state directory may be a symbolic link to another disk.
         left.extend(that_use(&layout.state(&agent.name)));
     }
     if left.is_empty() {

@@ -1,4 +1,5 @@
-//! The end of the very first start: a VM `hello`, shown as it boots.
+//! The last step of the first `hearth up`: creates the example VM `hello` and shows its console while it
+//! boots.
 
 use std::time::{Duration, Instant};
 
@@ -13,12 +14,14 @@ use crate::output::{Progress, note};
 use crate::vm_wait::{WAIT_LIMIT, wait_settled};
 
 pub(crate) const NAME: &str = "hello";
-/// Its login prompt shows within this time, also under emulation on a loaded machine.
+/// Time allowed for the login prompt to appear. It is enough for an emulated guest on a loaded host.
 const BOOT_LIMIT: Duration = Duration::from_secs(180);
-/// A console that shows nothing for so long is sent a line feed: the prompt may be there already.
+/// If the console prints nothing for this long, Enter is sent, because the prompt may have appeared before
+/// the connection was opened.
 const SILENCE: Duration = Duration::from_secs(4);
 
-/// Creates it (again, when an earlier attempt was cut short) and follows it to its login.
+/// Creates the VM, unless an interrupted earlier run already has, and shows its console up to the login
+/// prompt.
 pub(crate) async fn run(layout: &Layout, client: &PlasmaClient, project: &Name) -> Result<Vm> {
     let name: Name = NAME.parse().context("the first VM's name")?;
     let request = VmCreate::new(NAME, "tiny");
@@ -38,12 +41,13 @@ pub(crate) async fn run(layout: &Layout, client: &PlasmaClient, project: &Name) 
     let followed = follow(&mut console).await;
     console.close().await;
     followed?;
-    // Only now: a start that was cut short shows it again.
+    // Write the marker last, so that the next start repeats an interrupted run.
     note_decided(layout)?;
     Ok(vm)
 }
 
-/// Whether it was shown, or left out on request: later starts do not make it again.
+/// Returns whether the example VM has been shown, or skipped on request. Later starts then do not create it
+/// again.
 pub(crate) fn is_decided(layout: &Layout) -> bool {
     marker(layout).exists()
 }
@@ -57,7 +61,7 @@ fn marker(layout: &Layout) -> std::path::PathBuf {
     layout.data.join("first-vm")
 }
 
-/// Shows whole lines until the login prompt.
+/// Prints the console output line by line until the login prompt appears.
 async fn follow(console: &mut Console) -> Result<()> {
     let begin = Instant::now();
     let mut line = String::new();

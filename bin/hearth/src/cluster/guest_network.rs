@@ -1,4 +1,4 @@
-//! Refuses a range for guests that this machine already reaches another way.
+//! Rejects a guest address range that overlaps a network which this host already has a route to.
 
 use std::net::Ipv4Addr;
 
@@ -16,9 +16,9 @@ struct Route<'a> {
     has_gateway: bool,
 }
 
-/// Checks the range of a node that is being created.
+/// Checks the guest range of a node that is being created.
 pub(crate) fn check(spec: &NodeSpec) -> Result<()> {
-    // Only a privileged agent routes.
+    // Only an agent that runs as root adds routes.
     if !spec.runs("agent") || !nix::unistd::geteuid().is_root() {
         return Ok(());
     }
@@ -45,6 +45,7 @@ pub(crate) fn check(spec: &NodeSpec) -> Result<()> {
     Err(fail(ErrorKind::FailedPrecondition, message, hint))
 }
 
+/// Returns whether the route's interface has an address in the route's network.
 fn has_address_in(route: &Route<'_>) -> bool {
     let mut addresses = nix::ifaddrs::getifaddrs().into_iter().flatten();
     addresses.any(|own| {
@@ -56,7 +57,7 @@ fn has_address_in(route: &Route<'_>) -> bool {
     })
 }
 
-/// Reads `/proc/net/route`.
+/// Parses the contents of `/proc/net/route`.
 fn parse(table: &str) -> Vec<Route<'_>> {
     let address = |hex| Some(Ipv4Addr::from(u32::from_str_radix(hex, 16).ok()?.to_ne_bytes()));
     let routes = table.lines().filter_map(|line| {
@@ -73,6 +74,7 @@ fn parse(table: &str) -> Vec<Route<'_>> {
     routes.collect()
 }
 
+/// Returns the first route that conflicts with the guest range.
 fn conflict<'a>(
     routes: &'a [Route<'a>],
     guests: Ipv4Net,
@@ -80,10 +82,11 @@ fn conflict<'a>(
 ) -> Option<&'a Route<'a>> {
     routes.iter().find(|route| {
         if route.interface.starts_with("hv") {
-            // A guest of another cluster on this machine.
+            // The route leads to a guest of another cluster on this host.
             false
         } else if route.network.contains(&guests) && !(route.network == guests && route.has_gateway) {
-            // A default or summary route, or the one that an earlier version of Hearth left, unless it is a subnet.
+            // A route that covers the whole range is usually a default route, a summary route or one that an
+            // earlier version of Hearth left behind. It conflicts only if it is a directly attached subnet.
             route.network.prefix_len() >= 8 && is_attached(route)
         } else {
             guests.contains(&route.network)

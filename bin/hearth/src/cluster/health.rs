@@ -1,7 +1,8 @@
-//! The health of the whole cluster, for `hearth status` and `hearth doctor`.
+//! Collects and prints the health of the whole cluster, for `hearth status` and `hearth doctor`.
 //!
-//! On a node, the CLI gathers it with the node's certificates, so it needs no running service and no sign-in. Elsewhere it
-//! asks a monitor, and failing that diagnoses what the API addresses tell anybody.
+//! On a node, the CLI collects the data itself with the node's certificates, so it needs neither a running
+//! service nor a sign-in. On other machines it queries a monitor. If that fails, it diagnoses what it can
+//! from the unauthenticated readiness endpoints of the API addresses.
 
 use std::path::Path;
 
@@ -17,20 +18,23 @@ use crate::context::Context;
 use crate::failure::{self, fail};
 use crate::output::{Format, Output, escape, note, print, table};
 
-/// Whether commands should use the API: a context was named, or there is one and no node in `data`.
+/// Returns whether commands should use the API instead of the local node: either the user selected a context
+/// explicitly, or a context exists and `data` holds no node.
 pub(crate) fn is_remote(data: &Path, context: &Context) -> bool {
     // A context whose CA file is gone is left over from a deleted cluster.
     let has_context = || context.settings().is_ok_and(|settings| settings.ca.exists());
     context.is_named() || (!Layout::exists(data) && has_context())
 }
 
-/// The node in `data`; `None` if the API is to be used.
+/// Opens a probe for the node in `data`, or returns `None` if the API should be used.
 pub(crate) fn local_probe(data: &Path, context: &Context) -> Result<Option<Probe>> {
     Ok((!is_remote(data, context))
         .then(|| Probe::open(data))
         .transpose()?)
 }
 
+/// Returns the cluster's health, from the local probe if there is one and from the API otherwise. A
+/// compute-only node checks only itself, and merges that result into a monitor's report.
 pub(crate) async fn report(probe: Option<&Probe>, context: &Context) -> Result<HealthReport> {
     let Some(probe) = probe else {
         return remote(context).await;
@@ -80,7 +84,8 @@ async fn remote(context: &Context) -> Result<HealthReport> {
     Ok(report)
 }
 
-/// Prints the machines, if there are several, and the findings. Programs get the findings on standard error.
+/// Prints the nodes, if there are several, and the findings. With JSON or YAML output, prints only the
+/// findings, to standard error.
 pub(crate) fn show(report: &HealthReport, out: Output) -> Result<()> {
     let lines = report
         .findings

@@ -1,4 +1,4 @@
-//! Tries the programs of `packaging/host-programs` on this machine.
+//! Checks whether the programs listed in `packaging/host-programs` work on this host.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -10,6 +10,7 @@ use futures::future::join_all;
 const LIST: &str = include_str!("../../../../packaging/host-programs");
 const CHECK_LIMIT: Duration = Duration::from_secs(60);
 
+/// How much a node depends on a program. The header of `packaging/host-programs` defines the levels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Need {
     Required,
@@ -66,7 +67,7 @@ impl Program {
     }
 }
 
-/// An ordinary user's `PATH` may lack the system's programs.
+/// Returns `PATH` with the `sbin` directories appended, because an ordinary user's `PATH` may lack them.
 fn search_path() -> OsString {
     let mut path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into());
     path.push(":/usr/sbin:/sbin");
@@ -79,7 +80,7 @@ pub(super) fn find(program: &str) -> Option<PathBuf> {
         .find(|file| file.is_absolute() && file.is_file())
 }
 
-/// The programs that are missing or do not work.
+/// Returns the programs that are missing or do not work.
 pub(super) async fn failing() -> Vec<Program> {
     let listed = rows()
         .filter_map(Program::parse)
@@ -88,7 +89,7 @@ pub(super) async fn failing() -> Vec<Program> {
     join_all(tried).await.into_iter().flatten().collect()
 }
 
-/// How to get a program of the list on this system.
+/// Returns advice on installing the named program with this host's package manager.
 pub(super) fn install_hint(name: &str) -> String {
     match rows()
         .filter_map(Program::parse)

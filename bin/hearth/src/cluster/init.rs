@@ -25,7 +25,7 @@ const DEFAULT_NAME: &str = "node01";
 const SHARED_MARK: &str = ".hearth-shared";
 const SHARED_TEXT: &str = "Volumes of the class `shared` are kept here; every node sees this directory.\n";
 
-/// Creates whatever is missing. Returns the node, and whether it is new.
+/// Creates any missing files. Returns the node's layout, and whether the node is new.
 pub(crate) fn run(data: &Path, options: &ClusterOptions) -> Result<(Layout, bool)> {
     let layout = resolve(data, options)?;
     let is_new = !Layout::exists(data);
@@ -49,7 +49,8 @@ pub(crate) fn run(data: &Path, options: &ClusterOptions) -> Result<(Layout, bool
     Ok((layout, is_new))
 }
 
-/// The node in the data directory, or the one that its spec or the options describe. Writes nothing.
+/// Returns the layout of the existing node, or else of the node that the spec file or the options describe.
+/// Writes nothing.
 pub(crate) fn resolve(data: &Path, options: &ClusterOptions) -> Result<Layout> {
     let layout = if Layout::exists(data) {
         Layout::load(data)?
@@ -67,7 +68,7 @@ fn new_spec(options: &ClusterOptions) -> Result<NodeSpec> {
     let mut spec = NodeSpec::new(name);
     let simulates_cluster = options.address.is_none() && options.only.is_empty();
     spec.local_nodes = options.nodes.unwrap_or(if simulates_cluster { 3 } else { 1 });
-    // Never two members: they would stop when either stops.
+    // Never use two members: the failure of either would lose the quorum.
     spec.local_members = if spec.local_nodes >= 3 { 3 } else { 1 };
     spec.domain = options.domain.clone().unwrap_or(spec.domain);
     spec.base_port = options.base_port;
@@ -82,7 +83,8 @@ fn new_spec(options: &ClusterOptions) -> Result<NodeSpec> {
     Ok(spec)
 }
 
-/// Refuses an address that is not this machine's, or that others cannot reach.
+/// Fails if `address` does not belong to this machine, or is a loopback or unspecified address that others
+/// cannot reach.
 pub(crate) fn is_own(address: IpAddr) -> Result<()> {
     if !address.is_loopback() && !address.is_unspecified() && UdpSocket::bind((address, 0)).is_ok() {
         return Ok(());
@@ -94,7 +96,8 @@ pub(crate) fn is_own(address: IpAddr) -> Result<()> {
     ))
 }
 
-/// Options only describe a new node; for an existing one they must match its spec.
+/// Checks that the options match the existing spec. Options can configure a new node, but cannot change an
+/// existing one.
 fn check_options(layout: &Layout, options: &ClusterOptions) -> Result<()> {
     fn text(value: Option<impl ToString>) -> Option<String> {
         value.map(|value| value.to_string())
@@ -165,8 +168,8 @@ pub(crate) fn complete(layout: &Layout) -> Result<()> {
 }
 
 pub(crate) fn directories(layout: &Layout) -> Result<()> {
-    // They hold keys, password hashes and guests' disks. An existing data directory keeps its mode, because it may
-    // hold other things too.
+    // These directories hold keys, password hashes and guest disks, so they are made private. An existing
+    // data directory keeps its mode, because it may hold other files too.
     let is_new = !layout.data.exists();
     for name in ["", "conf", "pki", "log", "run", "shared"] {
         let path = layout.data.join(name);
@@ -178,7 +181,8 @@ pub(crate) fn directories(layout: &Layout) -> Result<()> {
             fs::set_permissions(layout.data.join(name), fs::Permissions::from_mode(0o700))?;
         }
     }
-    // With several machines, the directory is shared only if the operator mounts it on all.
+    // With several machines, the directory is shared only if the operator mounts it on all of them, so the
+    // marker is not created automatically.
     let mark = layout.shared().join(SHARED_MARK);
     if layout.spec.address.is_none() && !mark.exists() && !pki::is_drill(layout) {
         durable::write(&mark, SHARED_TEXT.as_bytes(), 0o666)
@@ -187,12 +191,14 @@ pub(crate) fn directories(layout: &Layout) -> Result<()> {
     Ok(())
 }
 
-/// What the first node creates for the cluster.
+/// Creates the CA, certificates, seal keys and bootstrap token of the cluster's first node, unless they
+/// exist.
 fn secrets(layout: &Layout) -> Result<()> {
     let cert = layout.pki("ca.crt");
     let key = layout.pki("ca.key");
     if !cert.exists() {
-        // The certificate comes last: while it is absent, nothing was signed.
+        // Write the certificate after the key. If a crash leaves no certificate, nothing has been signed yet,
+        // so the next run can safely replace the key.
         let authority = Authority::create(&layout.spec.domain, SystemTime::now())?;
         write_private(&key, authority.key_pem().as_bytes())?;
         write_private(&cert, authority.cert_pem().as_bytes())?;
@@ -250,8 +256,9 @@ mod tests {
         }
     }
 
-    /// A range of this test's own, because checking a port binds it for a moment. An abstract socket reserves it until the
-    /// process ends, and it lies below the ports of test servers and of outgoing connections.
+    /// Reserves 50 ports for the calling test and returns the first. Tests cannot share ports, because
+    /// checking a port binds it briefly. An abstract socket holds the reservation until the process exits.
+    /// The range is below the ports of test servers and outgoing connections.
     fn free_range() -> u16 {
         let reserve = |base: u16| {
             let name = SocketAddr::from_abstract_name(format!("hearth-test-ports-{base}")).unwrap();
@@ -274,7 +281,7 @@ mod tests {
         assert!(!new);
         assert_eq!(folder_state(dir.path()), first);
 
-        // As if it had been cut short: the mark of completion and some files are missing.
+        // Simulate an interrupted run: remove the completion marker and some other files.
         for lost in ["conf/cluster.toml", "conf/aegis.toml", "pki/plasmavmc.crt"] {
             fs::remove_file(dir.path().join(lost)).unwrap();
         }

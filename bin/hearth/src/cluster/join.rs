@@ -1,12 +1,15 @@
 //! `hearth join`: adds this machine to an existing cluster.
 //!
-//! ```text
-//!   token ─> CA, checked by its hash ─> roles ─> certificates for keys made here ─> node spec
-//!         ─> conf/cluster.toml: from here on `hearth up` resumes too ─> learner ─> processes ─> voter
-//! ```
+//! 1. Fetch the cluster's CA certificate and verify it against the hash in the join token.
+//! 2. Ask Kindling which roles the token grants.
+//! 3. Generate keys locally and exchange the token for their certificates.
+//! 4. Write the node spec, then conf/cluster.toml. From here on, `hearth up` also resumes the join.
+//! 5. Add this node's Chainfire member as a learner.
+//! 6. Start the processes.
+//! 7. Promote the learner to a voter.
 //!
-//! A compute-only node has no Chainfire member, and skips those steps. The command can be interrupted anywhere and run again,
-//! because keys are stored before they are used.
+//! A compute-only node has no Chainfire member, so it skips steps 5 and 7. The command can be interrupted at
+//! any point and run again, because keys are stored before they are used.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -39,18 +42,19 @@ use crate::failure::fail;
 use crate::output::{Progress, note, print, table};
 
 const KINDLING_PORT: u16 = roles::KINDLING.standard;
-/// How long the store may take to let this machine's member in, and to give it a vote.
+/// How long Chainfire may take to add this node's member, and again to promote it.
 const STORE_LIMIT: Duration = Duration::from_secs(180);
-/// How long the cluster may take to answer at all: its members may be electing a leader.
+/// How long requests to Kindling are retried while the cluster is unavailable, as during a leader election.
 const ANSWER_LIMIT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(500);
 
 pub(crate) struct Options {
-    /// A machine of the cluster.
+    /// Address of a machine that is already in the cluster.
     pub(crate) at: String,
     pub(crate) units: InstallUnits,
     pub(crate) token: Token,
-    /// This machine's own address; found out when absent.
+    /// This machine's address. If `None`, it comes from an existing node spec or from the route to the
+    /// cluster.
     pub(crate) address: Option<IpAddr>,
     pub(crate) image: Option<PathBuf>,
 }
@@ -68,7 +72,8 @@ pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Re
     start(&layout, options.image.as_deref(), context).await
 }
 
-/// The layout of a machine that has joined already with a token for the same node.
+/// Loads the layout of a machine that has already joined. Fails unless it joined as the node that `token`
+/// names.
 fn known(data: &Path, token: &Token) -> Result<Layout> {
     let layout = Layout::load(data)?;
     if layout.spec.joined && layout.spec.name == token.node {
@@ -84,7 +89,7 @@ fn known(data: &Path, token: &Token) -> Result<Layout> {
     ))
 }
 
-/// Starts a machine that has its certificates. `hearth up` does the same.
+/// Starts a joined node that has its certificates. `hearth up` also calls this.
 pub(crate) async fn start(layout: &Layout, image: Option<&Path>, context: &Context) -> Result<()> {
     if context.settings().is_err() && (context.is_named() || !context.has_ca(&layout.pki("ca.crt"))) {
         context.save_cluster(&super::sign_in::settings(layout, None))?;
@@ -103,7 +108,7 @@ pub(crate) async fn start(layout: &Layout, image: Option<&Path>, context: &Conte
         promote(layout).await?;
     }
     supervisor::wait_ready(layout).await?;
-    // The stores of other machines decide this, so the machine has joined either way.
+    // FlareDB's readiness depends on the stores of other machines, so a failure here does not fail the join.
     if let Err(error) = super::database::wait_ready(layout).await {
         note(format!(
             "warning: {error:#}; start the missing stores, or run `hearth db recover` if their disks are lost"
@@ -118,7 +123,7 @@ pub(crate) async fn start(layout: &Layout, image: Option<&Path>, context: &Conte
 async fn admitted(data: &Path, options: &Options) -> Result<Layout> {
     let server = resolved(&options.at).await?;
     let token = &options.token;
-    // Such as the one that NixOS links there.
+    // A node spec may exist already, such as the one that NixOS links into place.
     let given = SpecFile::read(&SpecFile::path(data))?
         .map(|file| file.spec())
         .transpose()?;
@@ -182,7 +187,8 @@ async fn admitted(data: &Path, options: &Options) -> Result<Layout> {
     Ok(layout)
 }
 
-/// What the token grants. Kindling of release 0.1.0 lacks this call, and always grants the same.
+/// Asks Kindling for the roles and processes that the token grants. Kindling 0.1.0 lacks this call and always
+/// grants both the control-plane and compute roles.
 async fn plan(kindling: &KindlingClient, token: &Token) -> Result<JoinPlan, RestError> {
     let request = JoinPlanRequest {
         node: token.node.clone(),
@@ -213,7 +219,7 @@ fn mismatch(key: &str, given: &str, required: &str) -> anyhow::Error {
     )
 }
 
-/// A spec that is already there must describe the node that the token and the options describe.
+/// Checks that an existing spec describes the same node as the token and the options.
 fn check_spec(given: &NodeSpec, required: &NodeSpec) -> Result<()> {
     let facts = |spec: &NodeSpec| {
         let roles: BTreeSet<_> = spec.roles.iter().map(|role| role.as_str()).collect();
@@ -262,7 +268,7 @@ async fn store_credentials(layout: &Layout, url: &str, answer: &JoinAnswer) -> R
     Ok(())
 }
 
-/// Repeats what the cluster cannot answer for the time being: the same request gets the same answer.
+/// Retries `call` while the cluster is unavailable. This is safe because the join requests are idempotent.
 async fn patiently<T>(call: impl AsyncFn() -> Result<T, RestError>) -> Result<T, RestError> {
     let begin = Instant::now();
     loop {
@@ -280,7 +286,7 @@ async fn patiently<T>(call: impl AsyncFn() -> Result<T, RestError>) -> Result<T,
     }
 }
 
-/// Takes over what all nodes of the cluster share.
+/// Copies the cluster-wide settings and the list of peers into `spec`.
 fn inherit(spec: &mut NodeSpec, answer: JoinAnswer, settings: Option<ClusterSettings>) -> Result<()> {
     let peers = answer.others.into_iter();
     spec.peers = peers
@@ -301,7 +307,8 @@ fn inherit(spec: &mut NodeSpec, answer: JoinAnswer, settings: Option<ClusterSett
         spec.public.name = settings.public_name;
         spec.public.url = settings.public_url;
         spec.public.trusted_proxies = settings.trusted_proxies;
-        // A member with a shorter timeout than the leader's heartbeats would call one election after another.
+        // Use the cluster's Raft timing. A member whose election timeout is shorter than the leader's
+        // heartbeat interval would keep starting elections.
         let timing = [
             ("heartbeat_interval_ms", settings.chainfire_heartbeat_interval_ms),
             ("election_timeout_ms", settings.chainfire_election_timeout_ms),
@@ -320,8 +327,11 @@ fn csr_file(layout: &Layout, name: &str) -> PathBuf {
     layout.pki(&format!("{name}.csr"))
 }
 
-/// One for each process that both sides know; any other gets its certificate when it first starts. The keys are generated once,
-/// because the token becomes bound to them.
+/// Returns a signing request for each process that both this node and the plan list. Other processes get
+/// their certificates when they first start.
+///
+/// The keys are generated only once, because the token becomes bound to them. Each key is written before its
+/// CSR, so an existing CSR file implies that its key is stored.
 fn signing_requests(layout: &Layout, plan: &JoinPlan) -> Result<Vec<SigningRequest>> {
     let mut requests = vec![];
     for process in layout.processes() {
@@ -343,7 +353,8 @@ fn signing_requests(layout: &Layout, plan: &JoinPlan) -> Result<Vec<SigningReque
     Ok(requests)
 }
 
-/// `ADDRESS`, `ADDRESS:PORT` or a name instead of the address.
+/// Resolves `HOST` or `HOST:PORT`, where the host is an IP address or a name. The port defaults to
+/// Kindling's.
 async fn resolved(at: &str) -> Result<SocketAddr> {
     if let Ok(ip) = at.parse::<IpAddr>() {
         return Ok(SocketAddr::new(ip, KINDLING_PORT));
@@ -366,7 +377,8 @@ async fn resolved(at: &str) -> Result<SocketAddr> {
     })
 }
 
-/// The address with which this machine speaks to the other one. Nothing is sent.
+/// Returns the source address that this machine uses to reach `server`. Connecting a UDP socket sends no
+/// packets.
 fn own_address(server: SocketAddr) -> Result<IpAddr> {
     let any: SocketAddr = if server.is_ipv4() {
         ([0, 0, 0, 0], 0).into()
@@ -381,10 +393,11 @@ fn own_address(server: SocketAddr) -> Result<IpAddr> {
     Ok(address.ip())
 }
 
-/// The store, as this machine's member reaches it.
+/// Returns a Chainfire client that uses this node's operator certificate.
 fn store(layout: &Layout) -> Result<Client> {
     let identity = Identity::load(&layout.tls(&layout.operator()))?;
-    // The others first: this machine's member may not run yet, and answers little before it has a vote.
+    // Try the other members first: the local one may not be running yet, and serves few requests while it is
+    // a learner.
     let mut endpoints = layout.chainfire_endpoints();
     endpoints.rotate_left(1);
     Ok(Client::connect(&ClientConfig::new(endpoints), Some(identity))?)
@@ -403,7 +416,8 @@ fn own<'a>(members: &'a [Member], url: &str) -> Option<&'a Member> {
     members.iter().find(is_own)
 }
 
-/// Has the store expect this machine's member, as a learner. Not again once it has been one: who was removed stays so.
+/// Adds this node's member to Chainfire as a learner. Does nothing if the member has local state, so that a
+/// member which was removed from the cluster does not add itself again.
 async fn add_learner(layout: &Layout) -> Result<()> {
     // `hearth chainfire recover` leaves a log without a `member` file.
     let state = layout.state(&layout.operator());
@@ -422,7 +436,7 @@ async fn add_learner(layout: &Layout) -> Result<()> {
     .await
 }
 
-/// A learner has caught up after a while; then it gets its vote.
+/// Promotes this node's member to a voter, retrying until it has caught up with the leader.
 async fn promote(layout: &Layout) -> Result<()> {
     let client = store(layout)?;
     let url = peer_url(layout)?;
@@ -440,7 +454,8 @@ async fn promote(layout: &Layout) -> Result<()> {
     .await
 }
 
-/// Repeats what the store refuses for the time being: another member that joins, one that has not caught up.
+/// Retries a membership change that Chainfire may refuse temporarily, as while another member is joining or
+/// the learner is behind. `attempt` returns `Ok(false)` if this node is not in the member list.
 async fn until_done(what: &str, attempt: impl AsyncFn() -> chainfire_client::Result<bool>) -> Result<()> {
     let begin = Instant::now();
     let mut progress = Progress::new();

@@ -1,4 +1,5 @@
-//! Machines start from the network here: the files that they are installed from, and the way to them.
+//! Sets up network boot on this node: publishes the installer's files through Kindling, and configures
+//! dnsmasq for DHCP and PXE.
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -23,18 +24,19 @@ use crate::failure::fail;
 use crate::output::note;
 use crate::processes::Known;
 
-/// Where machines find their script and their files, beside Kindling's own port.
+/// Port on which Kindling serves the boot script and the installer's files, separate from its API port.
 const NETBOOT_PORT: u16 = 8446;
-/// Where Debian and Fedora keep iPXE, and their names of its UEFI build.
+/// Where Debian and Fedora install iPXE.
 const IPXE_DIRECTORIES: [&str; 2] = ["/usr/lib/ipxe", "/usr/share/ipxe"];
+/// File names of iPXE's UEFI build on Debian and Fedora.
 const IPXE_UEFI: [&str; 2] = ["snponly.efi", "ipxe-snponly-x86_64.efi"];
-/// How long a process may take to end, or to start again.
+/// How long a process may take to exit or to restart.
 const END_LIMIT: Duration = Duration::from_secs(30);
 const LOOK: Duration = Duration::from_millis(50);
-/// Bytes that are copied at once.
 const PIECE: usize = 1 << 20;
 
-/// Takes the files over, signs the list of them, and has Kindling serve them.
+/// Copies the installer's files into the data directory, signs their manifest, and configures Kindling to
+/// serve them.
 pub(crate) async fn publish(data: &Path, from: &Path, kernel_args: &str) -> Result<()> {
     let mut layout = Layout::load(data)?;
     layout.check_config_versions()?;
@@ -47,7 +49,8 @@ pub(crate) async fn publish(data: &Path, from: &Path, kernel_args: &str) -> Resu
         ));
     }
     let image = BootImage::find(from)?;
-    // The last `console=` wins, and a NixOS image has the inventory's.
+    // Do not append the default arguments to those of a NixOS image: the last `console=` wins, and the image
+    // already has the one from its inventory.
     let is_default = kernel_args == crate::cli::metal::DEFAULT_KERNEL_ARGS && !image.kernel_args.is_empty();
     let given = Some(kernel_args.to_owned()).filter(|_| !is_default);
     let kernel_args = image
@@ -68,7 +71,8 @@ pub(crate) async fn publish(data: &Path, from: &Path, kernel_args: &str) -> Resu
     for (name, file) in &image.files {
         artifacts.push(take_over(file, &folder, name)?);
     }
-    // Last: a machine that finds another file than the list says asks again.
+    // Write the manifest after the files. A machine that downloads a file which does not match the manifest
+    // retries.
     let text = serde_json::to_vec_pretty(&Manifest::new(artifacts))?;
     write_private(&folder.join(MANIFEST), &text)?;
     write_private(
@@ -89,7 +93,7 @@ pub(crate) async fn publish(data: &Path, from: &Path, kernel_args: &str) -> Resu
     if set_netboot(&mut layout, netboot)? {
         let supervised = Known::from_file(&layout.pid_file("supervisor")).is_some();
         match Known::from_file(&layout.pid_file("kindling")) {
-            // Its supervisor starts it again, with the new table.
+            // The supervisor restarts Kindling with the new configuration.
             Some(kindling) if supervised => {
                 end(kindling).await;
                 supervisor::wait_ready(&layout).await?;
@@ -108,6 +112,7 @@ pub(crate) async fn publish(data: &Path, from: &Path, kernel_args: &str) -> Resu
     Ok(())
 }
 
+/// Sends SIGTERM and waits up to [`END_LIMIT`] for the process to exit.
 async fn end(process: Known) {
     process.signal(Signal::SIGTERM);
     let begin = Instant::now();
@@ -116,7 +121,7 @@ async fn end(process: Known) {
     }
 }
 
-/// Makes dnsmasq one of the supervisor's processes.
+/// Runs dnsmasq under the supervisor.
 pub(crate) async fn serve_dhcp(data: &Path, wanted: &Dhcp) -> Result<()> {
     let layout = Layout::load(data)?;
     let Some(program) = host_programs::find("dnsmasq") else {
@@ -134,7 +139,7 @@ pub(crate) async fn serve_dhcp(data: &Path, wanted: &Dhcp) -> Result<()> {
         layout.state("dhcp.leases").display()
     );
     write_private(&conf, (dnsmasq(data, wanted)? + &own).as_bytes())?;
-    // It has no way to say that it is ready; machines need Kindling to be.
+    // dnsmasq has no readiness endpoint. Use Kindling's, because booting machines depend on it too.
     let entry = format!(
         "\n[[process]]\nname = \"dhcp\"\nprogram = {program:?}\nargs = [\"--conf-file={}\"]\nstage = 5\n\
          ready = \"https://127.0.0.1:{}/readyz\"\n",
@@ -165,7 +170,7 @@ pub(crate) async fn serve_dhcp(data: &Path, wanted: &Dhcp) -> Result<()> {
     Ok(())
 }
 
-/// The machine's address for others.
+/// Returns the address at which other machines reach this node's Kindling.
 fn address(layout: &Layout) -> Result<IpAddr> {
     layout
         .spec
@@ -180,7 +185,7 @@ fn address(layout: &Layout) -> Result<IpAddr> {
         })
 }
 
-/// Copies a file, whole or not at all.
+/// Copies a file atomically to `name` in the directory, and returns its size and digest.
 fn take_over(from: &Path, folder: &Path, name: &str) -> Result<Artifact> {
     let new = folder.join(format!("{name}.new"));
     let copied = || -> std::io::Result<(u64, String)> {
@@ -217,7 +222,7 @@ fn set_netboot(layout: &mut Layout, netboot: toml::Table) -> Result<bool> {
         .context("this node does not run Kindling")?;
     let before = layout.config(&kindling)?;
     if hearth_node::SpecFile::path(&layout.data).is_symlink() {
-        // The spec is read-only, as on NixOS, so the table becomes an edit of Kindling's file.
+        // The spec is read-only, as on NixOS, so append the table to Kindling's configuration file instead.
         layout.drop_edits("kindling.netboot")?;
         let path = layout.conf(&kindling.name);
         let text = fs::read_to_string(&path).with_context(|| format!("cannot read `{}`", path.display()))?;
@@ -233,7 +238,8 @@ fn set_netboot(layout: &mut Layout, netboot: toml::Table) -> Result<bool> {
     Ok(layout.config(&kindling)? != before)
 }
 
-/// A configuration for dnsmasq: full DHCP, or proxy DHCP beside another server.
+/// Validates the options and returns a dnsmasq configuration, for either full DHCP or proxy DHCP alongside
+/// another server.
 pub(crate) fn dnsmasq(data: &Path, wanted: &Dhcp) -> Result<String> {
     let address = address(&Layout::load(data)?)?;
     if let Some((first, last)) = wanted.first.zip(wanted.last)

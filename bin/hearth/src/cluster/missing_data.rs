@@ -1,4 +1,5 @@
-//! What `hearth up` does about data that once existed and is gone (see `hearth_node::stored`).
+//! Checks that keep `hearth up` from silently starting empty when data has disappeared, as when a file system
+//! is not mounted. See `hearth_node::stored`.
 
 use std::fs;
 use std::path::Path;
@@ -24,7 +25,8 @@ fn print_finding(layout: &Layout, missing: &Missing) {
     note(format!("  fix: {}", missing.fix));
 }
 
-/// Refuses to create a cluster on what looks like an empty mount point, if one of the user's contexts knows a cluster there.
+/// Refuses to create a cluster in what looks like an empty mount point, if one of the user's contexts refers
+/// to a cluster in that directory.
 pub(super) fn check_data_directory(data: &Path, accepted: &[String], context: &Context) -> Result<()> {
     check_mount_point(data, accepted, |ca| context.has_ca(ca))
 }
@@ -56,7 +58,7 @@ fn check_mount_point(data: &Path, accepted: &[String], is_known_ca: impl Fn(&Pat
     Ok(())
 }
 
-/// Refuses to create a CA or seal keys for a node that had others.
+/// Fails if the node's CA or seal keys have disappeared, so that new ones are not generated in their place.
 pub(super) fn check_keys(layout: &Layout) -> Result<()> {
     if let Some(missing) = layout.missing_keys() {
         print_finding(layout, &missing);
@@ -69,10 +71,11 @@ pub(super) fn check_keys(layout: &Layout) -> Result<()> {
     Ok(())
 }
 
-/// Refuses to create a node around the data of a Chainfire member whose configuration or CA is gone.
+/// Refuses to create a node in a directory that holds a Chainfire member's data but has lost its spec or CA
+/// certificate.
 pub(super) fn check_unused(layout: &Layout) -> Result<()> {
     let mut entries = fs::read_dir(&layout.data).into_iter().flatten().flatten();
-    // Directories that a restore or a recovery has set aside have a dot in their names.
+    // Skip directories with a dot in their names: a restore or a recovery has set them aside.
     let member =
         entries.find(|entry| entry.path().extension().is_none() && entry.path().join("raft/DISK").exists());
     let gone = [SpecFile::path(&layout.data), layout.pki("ca.crt")]
@@ -92,7 +95,7 @@ pub(super) fn check_unused(layout: &Layout) -> Result<()> {
     }
 }
 
-/// Lets the named processes start with empty stores.
+/// Handles `--accept-data-loss`: lets the named processes start without their data.
 pub(super) fn accept(layout: &Layout, names: &[String]) -> Result<()> {
     for name in names.iter().filter(|name| *name != WHOLE_NODE) {
         let process = layout.process(name).ok_or_else(|| {
@@ -103,6 +106,8 @@ pub(super) fn accept(layout: &Layout, names: &[String]) -> Result<()> {
             )
         })?;
         let config = layout.config(&process)?;
+        // A Chainfire member that is not configured to join an existing cluster would bootstrap a new, empty
+        // one. Refuse that.
         let state = config.get("chainfire").map(|table| {
             table
                 .get("initial_cluster_state")
@@ -120,7 +125,8 @@ pub(super) fn accept(layout: &Layout, names: &[String]) -> Result<()> {
     Ok(())
 }
 
-/// Reports the missing stores. If a process has to wait for one, starts the node and fails.
+/// Reports the processes whose data is missing. If one of them cannot start without it, starts the other
+/// services and returns an error.
 pub(super) fn report(layout: &Layout) -> Result<()> {
     let mut missing = layout.missing_stores();
     missing.iter().for_each(|missing| print_finding(layout, missing));

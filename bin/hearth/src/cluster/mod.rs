@@ -1,4 +1,6 @@
-//! The node on this machine: creating, configuring, starting and stopping it. Other systems than Linux get only what client commands share.
+//! Commands that create, configure, start and stop the node on this machine.
+//!
+//! Nodes run only on Linux. Other platforms compile just the modules that the client commands also use.
 
 #[cfg(target_os = "linux")]
 mod address;

@@ -1,4 +1,5 @@
-//! What `hearth up` and `hearth doctor` say about the aftermath of a restore.
+//! Reports orphaned resources after a cluster restore, and the nodes that have not reported since, for
+//! `hearth up` and `hearth doctor`.
 
 use std::time::{Duration, Instant};
 
@@ -10,13 +11,13 @@ use super::layout::Layout;
 use crate::context::Context;
 use crate::output::note;
 
-/// How long `hearth up` waits for nodes to report what they hold.
+/// How long `hearth up` waits for nodes to report their VMs and volumes.
 const REPORT_LIMIT: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(300);
 
 pub(crate) const CURE: &str = "`hearth orphan list` shows them; `hearth orphan adopt` gives one to a project, `hearth orphan delete` removes it";
 
-/// Says which nodes have not reported, and what follows from it.
+/// Returns a message that names the nodes that have not reported, and the consequences.
 pub(crate) fn awaiting(nodes: &[Name]) -> String {
     let nodes: Vec<&str> = nodes.iter().map(Name::as_str).collect();
     format!(
@@ -26,7 +27,8 @@ pub(crate) fn awaiting(nodes: &[Name]) -> String {
     )
 }
 
-/// `None` unless an administrator is signed in and PlasmaVMC answers.
+/// Lists the orphaned VMs and volumes. Returns `None` unless this node runs PlasmaVMC, an administrator is
+/// signed in and the request succeeds.
 async fn of_nodes(layout: &Layout, context: &Context) -> Option<OrphanList> {
     layout.spec.runs("plasmavmc").then_some(())?;
     context.plasmavmc().await.ok()?.list_orphans().await.ok()
@@ -38,7 +40,7 @@ async fn databases(layout: &Layout) -> Option<usize> {
     Some(listed.orphans.len())
 }
 
-/// One line for each thing that needs an administrator.
+/// Returns one message for each problem that needs an administrator's attention.
 pub(crate) async fn findings(layout: &Layout, context: &Context) -> Vec<String> {
     let (listed, databases) = tokio::join!(of_nodes(layout, context), databases(layout));
     let count = |kind| {
@@ -73,7 +75,7 @@ pub(crate) async fn findings(layout: &Layout, context: &Context) -> Vec<String> 
         .collect()
 }
 
-/// Waits a while for the nodes' reports, and prints what needs an administrator.
+/// Waits up to [`REPORT_LIMIT`] for the nodes' reports, then prints the findings as warnings.
 pub(crate) async fn report(layout: &Layout, context: &Context) {
     let begin = Instant::now();
     while begin.elapsed() < REPORT_LIMIT

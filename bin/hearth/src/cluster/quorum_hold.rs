@@ -1,6 +1,7 @@
-//! Keeps this node's Chainfire member up while other nodes shut their HA guests down.
+//! Keeps this node's Chainfire member running while other nodes shut down their HA guests.
 //!
-//! A guard cannot tell powered-off members from a partition, so it would kill those guests in the middle of their shutdown.
+//! A guard (fencing agent) cannot distinguish powered-off members from a network partition. If the quorum
+//! were lost too early, it would kill those guests in the middle of their shutdown.
 
 use std::time::{Duration, Instant};
 
@@ -13,16 +14,18 @@ use super::layout::Layout;
 use super::status::Prober;
 use crate::output::Progress;
 
-/// How much later than this machine the others may be told to power off.
+/// How long to wait, from the start of this host's shutdown, for other nodes to begin theirs.
 const HEAD_START: Duration = Duration::from_secs(15);
-/// The same, if the quorum ends with this member.
+/// The longer grace period that applies if stopping this member would lose the quorum.
 const LAST_HEAD_START: Duration = Duration::from_secs(60);
 const READ_LIMIT: Duration = Duration::from_secs(3);
-/// Enough for an election. After that there is no quorum left to hold.
+/// How long reads may keep failing. This allows for a leader election; a longer outage means that the quorum
+/// is already lost.
 const OUTAGE_LIMIT: Duration = Duration::from_secs(12);
 const POLL: Duration = Duration::from_millis(500);
 
-/// `host_shutdown` is when this machine began to power off, if it does.
+/// Waits, at most until `deadline`, while another node with HA guests is stopping or may be about to.
+/// `host_shutdown` is the time at which this host began to power off, or `None` if it is not powering off.
 pub(super) async fn wait(
     layout: &Layout,
     host_shutdown: Option<Instant>,
@@ -45,6 +48,7 @@ pub(super) async fn wait(
             retry_until = Instant::now() + OUTAGE_LIMIT;
             let others = sessions.kvs.iter().filter(|entry| entry.key_text() != own);
             let others = others.filter_map(|entry| serde_json::from_slice::<Session>(&entry.value).ok());
+            // `None`: no other node has HA guests. `Some(true)`: at least one such node is stopping.
             match others
                 .filter(|other| other.has_ha_guests)
                 .map(|other| other.is_stopping)
@@ -64,6 +68,8 @@ pub(super) async fn wait(
     Ok(())
 }
 
+/// Returns whether other nodes may still begin to shut down. The longer period applies if no member can be
+/// spared, or if the members cannot be listed.
 async fn is_early(layout: &Layout, host_shutdown: Option<Instant>) -> Result<bool> {
     let Some(waited) = host_shutdown
         .map(|begin| begin.elapsed())

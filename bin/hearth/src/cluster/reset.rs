@@ -1,4 +1,7 @@
-//! `hearth reset`: stops the node and deletes everything that Hearth keeps on this machine.
+//! `hearth reset`: stops the node and deletes its data from this machine.
+//!
+//! Only entries that Hearth is known to have created are deleted. Backup repositories, and shared volumes
+//! that other machines may use, are kept.
 
 use std::collections::BTreeSet;
 use std::io::{self, IsTerminal};
@@ -16,7 +19,8 @@ use crate::context::Context;
 use crate::failure::fail;
 use crate::output::note;
 
-/// What a data directory holds besides `conf/`, `shared/` and one directory for each process.
+/// The entries that Hearth creates in a data directory, other than `conf/`, `shared/` and the per-process
+/// directories.
 const ENTRIES: &[&str] = &[
     "accelerator",
     "admin-credentials",
@@ -31,9 +35,10 @@ const ENTRIES: &[&str] = &[
     "restoring",
     "run",
 ];
-/// Marks the directory of a backup target.
+/// A directory that contains this file is a backup repository.
 const REPOSITORY_FILE: &str = "repository.json";
-/// The guests are deleted anyway.
+/// Shutdown options with minimal timeouts. The guests are about to be deleted, so they need no clean
+/// shutdown.
 const AT_ONCE: Down = Down {
     guest_timeout: 1,
     timeout: Some(1),
@@ -48,7 +53,7 @@ pub(crate) async fn run(data: &Path, yes: bool, context: &Context) -> Result<()>
     down::run(data, &AT_ONCE).await?;
     super::unit_files::remove(&layout)?;
     context.remove_with_ca(&layout.pki("ca.crt"))?;
-    // `conf/` goes last, so that an interrupted reset can be repeated.
+    // Delete `conf/` last, so that an interrupted reset can be run again.
     for name in own_entries(&layout)
         .into_iter()
         .chain(iter::once("conf".to_owned()))
@@ -56,7 +61,8 @@ pub(crate) async fn run(data: &Path, yes: bool, context: &Context) -> Result<()>
         let path = layout.data.join(name);
         remove(&path).with_context(|| format!("cannot delete `{}`", path.display()))?;
     }
-    // Both fail if something else is there.
+    // `remove_dir` fails on a directory that is not empty, so anything else in these directories is
+    // preserved.
     let _ = fs::remove_dir(layout.shared());
     let _ = fs::remove_dir(&layout.data);
     note(format!("deleted the node `{}`", layout.spec.name));
@@ -98,10 +104,13 @@ fn confirm(layout: &Layout) -> Result<()> {
     ))
 }
 
-/// The data directory may hold other things too, such as a backup target.
+/// Returns the names of the entries in the data directory that belong to this node. The directory may also
+/// hold other things, such as a backup target.
 fn own_entries(layout: &Layout) -> BTreeSet<String> {
     let current = layout.processes().into_iter().map(|process| process.name);
-    // Every process that ever ran has a log.
+    // Processes that are no longer in the spec are found by their log and configuration files. Empty names
+    // and names with a leading dot are excluded, because they could refer to the data directory or its
+    // parent.
     let logs = fs::read_dir(layout.data.join("log"))
         .into_iter()
         .flatten()
@@ -109,7 +118,8 @@ fn own_entries(layout: &Layout) -> BTreeSet<String> {
     let former = logs.filter_map(|log| Some(log.file_name().to_str()?.strip_suffix(".log")?.to_owned()));
     let former =
         former.filter(|name| !name.is_empty() && !name.starts_with('.') && layout.conf(name).exists());
-    // On a machine with peers, or on a mount, the shared volumes may belong to other machines.
+    // Keep `shared/` if its volumes may belong to other machines: in a restore drill, on a node that has an
+    // address for peers, or if it is a separate mount.
     let device = |path: &Path| fs::metadata(path).map(|found| found.dev()).ok();
     let may_be_production = hearth_node::pki::is_drill(layout) && layout.shared().join("volumes").exists();
     let is_local = !may_be_production
@@ -119,7 +129,7 @@ fn own_entries(layout: &Layout) -> BTreeSet<String> {
     fixed.map(str::to_owned).chain(current).chain(former).collect()
 }
 
-/// Deletes a file or a tree, except for the backup repositories in it.
+/// Deletes a file or a directory tree, except for any backup repositories in it.
 fn remove(path: &Path) -> io::Result<()> {
     if holds_repository(path) {
         if path.join(REPOSITORY_FILE).exists() {
@@ -134,7 +144,7 @@ fn remove(path: &Path) -> io::Result<()> {
         fs::remove_file(path)
     };
     match removed {
-        // A mount point is emptied and stays.
+        // A mount point is emptied but cannot be removed (`ResourceBusy`).
         Err(error)
             if matches!(
                 error.kind(),
@@ -216,7 +226,10 @@ mod tests {
         let data = tempfile::tempdir().unwrap();
         let layout = node(data.path());
         let deletes_shared = |layout: &Layout| own_entries(layout).contains("shared");
-        assert!(!deletes_shared(&layout), "its device is unknown");
+        assert!(
+            !deletes_shared(&layout),
+            "a `shared/` whose device is unknown must be kept"
+        );
         write(&layout.shared().join("volumes/disk"), "");
         assert!(deletes_shared(&layout));
 

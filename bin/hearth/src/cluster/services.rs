@@ -1,4 +1,5 @@
-//! Stopping a node's services without its guests, and starting a node whose certificates have lapsed.
+//! Stops and restarts a node's services while its guests keep running, and renews lapsed certificates before
+//! a start.
 
 use std::time::{Duration, Instant};
 
@@ -16,6 +17,7 @@ use crate::output::Progress;
 use crate::processes::Known;
 
 const STOP_LIMIT: Duration = Duration::from_secs(120);
+/// How long a process may take to exit during a restart before it is killed.
 const PROCESS_STOP_LIMIT: Duration = Duration::from_secs(30);
 const REISSUE_LIMIT: Duration = Duration::from_secs(120);
 const POLL: Duration = Duration::from_millis(500);
@@ -49,7 +51,7 @@ pub(super) async fn restart(layout: &Layout, processes: &[hearth_node::Process])
         if has_units {
             super::systemd::restart(process)?;
         } else if let Some(running) = Known::from_file(&layout.pid_file(&process.name)) {
-            // The supervisor starts it again.
+            // The supervisor restarts the process when it exits.
             running.signal(Signal::SIGTERM);
             if !wait_gone(running, PROCESS_STOP_LIMIT).await {
                 running.signal(Signal::SIGKILL);
@@ -64,7 +66,11 @@ pub(super) async fn restart(layout: &Layout, processes: &[hearth_node::Process])
     Ok(())
 }
 
-/// Makes the certificate that readiness is checked with valid. Without the CA key, its process has to ask the cluster.
+/// Renews certificates that peers would reject, and waits until the operator certificate, which the readiness
+/// checks use, is valid.
+///
+/// A node without the CA key cannot issue certificates itself. In that case this starts the supervisor, so
+/// that the process which owns the certificate requests a new one from the cluster.
 pub(crate) async fn renew_lapsed_certificates(layout: &Layout) -> Result<()> {
     pki::renew_lapsed(layout)?;
     let name = layout.operator();

@@ -1,4 +1,4 @@
-//! The first administrator and the command line's own sign-in, made by `hearth up`.
+//! Creates the first administrator and signs the CLI in, as part of `hearth up`.
 
 use std::fs;
 use std::path::PathBuf;
@@ -17,20 +17,20 @@ use crate::context::{Context, Settings};
 use crate::output::note;
 
 const ADMINISTRATOR: &str = "admin";
-/// Project that commands mean when none is named.
+/// The project that commands use when none is specified.
 pub(crate) const PROJECT: &str = "default";
-/// About 142 bits.
+/// Gives about 142 bits of entropy.
 const PASSWORD_LENGTH: usize = 24;
-/// How long a fresh sign-in may take to be known everywhere.
+/// How long the services may take to accept a new session.
 const SPREAD: Duration = Duration::from_secs(20);
 
-/// Where the administrator's name and password are kept.
+/// Returns the path of the file that stores the administrator's username and password.
 pub(crate) fn credentials_file(layout: &Layout) -> PathBuf {
     layout.data.join("admin-credentials")
 }
 
-/// Makes the administrator when there is none and signs the command line in. False when that needs
-/// the user (the password was changed).
+/// Creates the administrator if there is none, and signs the CLI in. Returns `false` if the user has to sign
+/// in manually, because the password has changed or the node was restored without it.
 pub(crate) async fn run(layout: &Layout, context: &Context) -> Result<bool> {
     if layout.data.join(hearth_node::plan::RESTORED_FILE).exists() && !credentials_file(layout).exists() {
         note(
@@ -52,9 +52,9 @@ pub(crate) async fn run(layout: &Layout, context: &Context) -> Result<bool> {
     Ok(true)
 }
 
-/// The context of a node's own services.
+/// Returns the context settings that point to this node's services.
 pub(crate) fn settings(layout: &Layout, session: Option<Session>) -> Settings {
-    // A witness lacks some services, and has no relay.
+    // A witness neither runs nor relays these services, so it uses its peers' endpoints.
     let is_witness = layout.spec.roles.contains(&hearth_node::RoleSet::Witness);
     let nearest = |port| {
         let peers = layout
@@ -79,8 +79,8 @@ pub(crate) fn settings(layout: &Layout, session: Option<Session>) -> Settings {
     }
 }
 
-/// The password in the credentials file, made and kept before it is used: a start that is cut short
-/// can be repeated.
+/// Returns the password from the credentials file, generating it if the file does not exist. The password is
+/// stored before it is used, so an interrupted start can be repeated.
 fn password(layout: &Layout) -> Result<String> {
     let path = credentials_file(layout);
     if path.exists() {
@@ -96,6 +96,8 @@ fn password(layout: &Layout) -> Result<String> {
     Ok(password)
 }
 
+/// Signs in as the administrator. If that is refused, tries to create the administrator with the bootstrap
+/// token. Returns `None` if Aegis refuses that too.
 async fn session(layout: &Layout, aegis: &AegisClient, password: &str) -> Result<Option<Session>> {
     let request = SessionRequest {
         username: ADMINISTRATOR.to_owned(),
@@ -128,7 +130,7 @@ async fn session(layout: &Layout, aegis: &AegisClient, password: &str) -> Result
                 "Aegis could not make the administrator; run `hearth up` again"
             ));
         }
-        // It was done before, by somebody whose password we do not have.
+        // The cluster has already been bootstrapped, and the stored password is not the current one.
         Err(ClientError::Api { .. }) => return Ok(None),
         Err(other) => return Err(other).context("cannot make the administrator"),
     }
@@ -163,7 +165,8 @@ async fn project(context: &Context) -> Result<()> {
     }
 }
 
-/// Each service authorizes from its own copy of the policy, which lags Aegis briefly.
+/// Waits until a service accepts the new session. Each service authorizes from its own copy of the policy,
+/// which briefly lags behind Aegis.
 async fn wait_until_known(layout: &Layout, context: &Context) -> Result<()> {
     let request = async || {
         if layout.spec.runs("plasmavmc") {

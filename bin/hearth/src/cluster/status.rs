@@ -19,10 +19,10 @@ use crate::failure::fail;
 use crate::output::{Output, Row, bytes, note};
 use crate::processes::Known;
 
-/// Longest Chainfire may take to answer.
+/// Timeout for a request to Chainfire or to an agent.
 const LIMIT: Duration = Duration::from_secs(3);
 
-/// One process as it is now.
+/// The current state of one process.
 #[derive(Debug, Serialize)]
 pub(crate) struct ProcessStatus {
     pub(crate) name: String,
@@ -32,9 +32,9 @@ pub(crate) struct ProcessStatus {
     pub(crate) memory_bytes: Option<u64>,
     pub(crate) version: Option<String>,
     pub(crate) ports: Vec<u16>,
-    /// Role in its quorum, or why it is not ready.
+    /// The process's role in its quorum, or the reason why it is not ready.
     pub(crate) detail: String,
-    /// Its machine, if the list has several.
+    /// The node that runs the process. Set only when the list covers the whole cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
     node: Option<String>,
 }
@@ -92,7 +92,7 @@ fn duration(seconds: u64) -> String {
     }
 }
 
-/// Asks the processes, as the operator of this machine.
+/// Queries this node's processes, using the operator certificate.
 pub(crate) struct Prober {
     probe: Probe,
     chainfire: Client,
@@ -113,7 +113,7 @@ impl Prober {
         })
     }
 
-    /// The state of these processes, in start order.
+    /// Returns the state of the given processes, in start order.
     pub(crate) async fn processes(&self, layout: &Layout, processes: &[Process]) -> Vec<ProcessStatus> {
         let states = self.probe.processes(processes).await;
         let mut rows: Vec<ProcessStatus> = states.into_iter().map(|state| state.health.into()).collect();
@@ -121,7 +121,9 @@ impl Prober {
         rows
     }
 
-    /// How many members answer, and how many there are: machines have come and gone since this one's files were written.
+    /// Returns the number of reachable Chainfire members and the total. Uses the live member list, because
+    /// nodes may have joined or left since this node's configuration was written. Returns `None` if this node
+    /// has no address or the list is unavailable.
     pub(super) async fn listed_members(&self, layout: &Layout) -> Option<(usize, usize)> {
         layout.spec.address?;
         let listed = self.chainfire.with_deadline(LIMIT).member_list().await.ok()?;
@@ -136,7 +138,7 @@ impl Prober {
         ))
     }
 
-    /// Adds what Chainfire says of its members.
+    /// Adds the Raft role, term and revision to the rows of the local Chainfire members.
     async fn describe_members(&self, layout: &Layout, all: &mut [ProcessStatus]) {
         let is_ready = |member: &Process| all.iter().any(|row| row.ready && row.name == member.name);
         if !layout.processes_of("chainfire").iter().any(is_ready) {
@@ -155,7 +157,7 @@ impl Prober {
                 leader if leader == status.id => "leader",
                 _ => "follower",
             };
-            // The processes of this machine are shown; the others' answers only count.
+            // Only local members have a row. Remote members contribute just to the count.
             let port = endpoint
                 .strip_prefix("127.0.0.1:")
                 .and_then(|port| port.parse::<u16>().ok());
@@ -172,7 +174,8 @@ impl Prober {
     }
 }
 
-/// An agent is ready without the control plane, so its row says whether it is registered. `hearth-os` reads these words.
+/// Notes in an agent's row if it is not registered, because an agent reports ready even without the control
+/// plane. The script images/metal/hearth-os matches the words "not registered".
 async fn describe_agents(layout: &Layout, rows: &mut [ProcessStatus]) {
     for agent in layout.processes_of("agent") {
         if let Some(row) = rows.iter_mut().find(|row| row.ready && row.name == agent.name) {
@@ -196,7 +199,8 @@ async fn describe_guards(layout: &Layout, rows: &mut [ProcessStatus]) {
     }
 }
 
-/// Prints this machine's processes, or elsewhere those of all machines, and the findings. Fails when something is broken.
+/// Prints the processes and the findings, and fails if a finding is critical. On a node, lists that node's
+/// processes; through the API, those of all nodes.
 pub(crate) async fn run(data: &Path, local: bool, context: &Context, out: Output) -> Result<()> {
     if local {
         return run_local(&Layout::load(data)?, out).await;
@@ -216,7 +220,7 @@ pub(crate) async fn run(data: &Path, local: bool, context: &Context, out: Output
     if let Some(layout) = layout {
         describe_agents(layout, &mut rows).await;
         describe_guards(layout, &mut rows).await;
-        // Only details are missing without the operator's certificate.
+        // Without the operator certificate, the rows just lack the member details.
         if let Ok(prober) = Prober::new(layout) {
             prober.describe_members(layout, &mut rows).await;
         }
@@ -255,7 +259,7 @@ fn describe_node(layout: &Layout) {
     ));
 }
 
-/// Fails when a process of this machine is not ready, so that scripts can wait on it.
+/// Prints only this machine's processes. Fails if one is not ready, so that scripts can poll the command.
 async fn run_local(layout: &Layout, out: Output) -> Result<()> {
     let prober = Prober::new(layout)?;
     let mut all = prober.processes(layout, &layout.processes()).await;

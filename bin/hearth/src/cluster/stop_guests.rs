@@ -1,4 +1,4 @@
-//! Shuts this machine's guests down: through their agents, or without those that are down.
+//! Shuts down this machine's guests through their agents, or with `hearthd stop-guests` if an agent is down.
 
 use std::process::Stdio;
 use std::time::{Duration, Instant};
@@ -15,11 +15,12 @@ use crate::processes::{Known, that_use};
 const RETRIES: usize = 2;
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// `guest_s` is the timeout of VMs without their own; `deadline` is for all.
+/// Stops the guests of all agents concurrently and prints the results. The per-guest timeout applies to VMs
+/// that have no shutdown timeout of their own; `deadline` applies to all guests together.
 pub(super) async fn run(layout: &Layout, guest_s: u64, deadline: Instant, progress: &mut Progress) {
     let stops = layout.processes_of("agent").into_iter().map(|agent| async move {
         let mut report = attempt(layout, &agent.name, guest_s, deadline).await;
-        // An agent may die, hang or be restarted at any point.
+        // Retry, because an agent may exit, hang or be restarted at any point.
         for _ in 0..RETRIES {
             if report.is_err() {
                 report = attempt(layout, &agent.name, guest_s, deadline).await;
@@ -38,6 +39,7 @@ pub(super) async fn run(layout: &Layout, guest_s: u64, deadline: Instant, progre
     }
 }
 
+/// Asks the agent to stop its guests. If the agent is or becomes unresponsive, stops them without it.
 async fn attempt(layout: &Layout, agent: &str, guest_s: u64, deadline: Instant) -> Result<StopReport> {
     let left_s = || deadline.saturating_duration_since(Instant::now()).as_secs() + 1;
     let socket = layout.control_socket(agent);
@@ -55,7 +57,7 @@ async fn attempt(layout: &Layout, agent: &str, guest_s: u64, deadline: Instant) 
     if that_use(&layout.state(agent)).is_empty() {
         return Ok(StopReport::default());
     }
-    // It holds the lock of its directory.
+    // Kill a hung agent first, because it holds the lock on its state directory.
     if let Some(hung) = Known::from_file(&layout.pid_file(agent)) {
         hung.signal(nix::sys::signal::Signal::SIGKILL);
         super::down::wait_gone(hung, PROBE_INTERVAL).await;
@@ -64,7 +66,8 @@ async fn attempt(layout: &Layout, agent: &str, guest_s: u64, deadline: Instant) 
 }
 
 async fn without_agent(layout: &Layout, agent: &str, guest_s: u64, total_s: u64) -> Result<StopReport> {
-    // What the agent last ran with, because a mistake in the node spec may be why it is down.
+    // Prefer the configuration that the agent last ran with, because a mistake in the node spec may be the
+    // reason that it is down.
     let last =
         Some(layout.running_config(agent)).filter(|file| file.metadata().is_ok_and(|file| file.len() > 0));
     let mut command = std::process::Command::new(supervisor::hearthd()?);

@@ -20,29 +20,32 @@ use crate::processes::{Known, holder_of};
 
 /// How long all services may take to become ready.
 pub(super) const READY_LIMIT: Duration = Duration::from_secs(180);
-/// A machine that joins waits so long for its store of the database, when everything else is ready.
+/// How long a joined node waits for its FlareDB store if all other processes are ready.
 const DATABASE_LIMIT: Duration = Duration::from_secs(30);
 const REGISTRATION_LIMIT: Duration = Duration::from_secs(60);
 pub(super) const POLL: Duration = Duration::from_millis(200);
-/// Lines of a log that are shown when its process does not come up.
+/// Number of log lines shown for a process that does not become ready.
 const LOG_LINES: usize = 12;
 
-/// Starts the node's systemd units, or else a supervisor in its own session. A running one reloads its list of processes.
+/// Starts the node's systemd units or, if it has none, a detached supervisor. A supervisor that is already
+/// running reloads its list of processes instead.
 pub(crate) fn start(layout: &Layout) -> Result<()> {
     if let Some(running) = Known::from_file(&layout.pid_file("supervisor")) {
         if supervisor_follows_spec(&layout.data) {
             let request = layout.data.join(RELOAD_FILE);
             std::fs::write(&request, "").context("cannot ask the supervisor to reload")?;
-            // Wakes a supervisor of any release; SIGHUP would end an earlier one.
+            // SIGCHLD wakes a supervisor of any release, whereas SIGHUP would terminate an older one.
             running.signal(nix::sys::signal::Signal::SIGCHLD);
-            // It removes the file when it begins; one that is still starting does so later.
+            // The supervisor removes the file when the reload begins. Wait only briefly, because a supervisor
+            // that is still starting does this later.
             let begin = Instant::now();
             while request.exists() && begin.elapsed() < Duration::from_secs(1) {
                 std::thread::sleep(Duration::from_millis(20));
             }
             return Ok(());
         }
-        // That of release 0.1.0 cannot reload. Its processes keep running, and the next one adopts them.
+        // The supervisor of release 0.1.0 cannot reload, so replace it. Its processes keep running, and the
+        // new supervisor adopts them.
         running.signal(nix::sys::signal::Signal::SIGKILL);
         let begin = Instant::now();
         while running.is_alive() && begin.elapsed() < Duration::from_secs(5) {
@@ -53,7 +56,8 @@ pub(crate) fn start(layout: &Layout) -> Result<()> {
         .processes()
         .iter()
         .any(|p| Known::from_file(&layout.pid_file(&p.name)).is_some());
-    // Processes that outlived their supervisor hold their ports rightly; the supervisor takes them over.
+    // Processes that outlived their supervisor legitimately hold their ports, and the new supervisor adopts
+    // them.
     if !adopted {
         ports_are_free(layout)?;
     }
@@ -70,7 +74,7 @@ pub(crate) fn start(layout: &Layout) -> Result<()> {
     Command::new(&program)
         .args(["supervise", "--detach", "--data-dir"])
         .arg(&layout.data)
-        // What a token was passed in is not for the servers.
+        // Do not pass the join token on to the servers.
         .env_remove(TOKEN_VARIABLE)
         .stdin(Stdio::null())
         .stdout(log.try_clone()?)
@@ -81,7 +85,7 @@ pub(crate) fn start(layout: &Layout) -> Result<()> {
     Ok(())
 }
 
-/// The server program beside this one.
+/// Returns the path of the `hearthd` binary, which is installed next to this executable.
 pub(crate) fn hearthd() -> Result<PathBuf> {
     let own = std::env::current_exe().context("cannot find the path of this executable")?;
     let program = own.with_file_name("hearthd");
@@ -134,7 +138,9 @@ pub(crate) async fn wait_for(layout: &Layout, processes: &[Process]) -> Result<(
         if waiting.is_empty() {
             return Ok(());
         }
-        // In a cluster that an earlier version began, the first machine has to be set up for other machines' stores.
+        // In a cluster that an earlier release created, FlareDB accepts the stores of other machines only
+        // once the first machine is set up for them. Do not fail a joined node if only its store is not
+        // ready.
         let is_rest_ready = waiting.iter().all(|part| part.name == "flaredb-1");
         if layout.spec.joined && is_rest_ready && begin.elapsed() > DATABASE_LIMIT {
             drop(progress);
@@ -149,11 +155,13 @@ pub(crate) async fn wait_for(layout: &Layout, processes: &[Process]) -> Result<(
         }
         let names: Vec<&str> = waiting.iter().map(|p| p.name.as_str()).collect();
         progress.show(format!("waiting for {}", names.join(", ")));
-        // On a slow machine, asking must not take the time that the services need.
+        // Scale the interval with the time that a poll takes, so that on a slow machine polling does not
+        // starve the services.
         tokio::time::sleep((4 * round.elapsed()).clamp(POLL, 25 * POLL)).await;
     }
 }
 
+/// Prints the ends of the relevant logs, and returns the error for the processes that are not ready.
 fn not_ready(layout: &Layout, waiting: &[&ProcessStatus], supervised: bool) -> anyhow::Error {
     let mut logs: Vec<String> = waiting.iter().take(3).map(|p| p.name.clone()).collect();
     if !supervised {
@@ -182,7 +190,7 @@ fn not_ready(layout: &Layout, waiting: &[&ProcessStatus], supervised: bool) -> a
     )
 }
 
-/// Refuses when a port is in use.
+/// Fails if a port that the node needs is in use.
 pub(crate) fn ports_are_free(layout: &Layout) -> Result<()> {
     for process in layout.processes() {
         for port in &process.ports {

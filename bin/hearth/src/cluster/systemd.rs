@@ -1,4 +1,4 @@
-//! The systemd units that run this node, if it has any.
+//! Detects and controls the systemd units that run this node, if it has any.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -17,9 +17,10 @@ pub(super) const SERVICE: &str = "hearth.service";
 pub(super) const GUESTS: &str = "hearth-guests.service";
 const TARGET: &str = "hearth.target";
 const TARGET_STARTER: &str = "hearth-units.service";
-/// Set by the first boot: the units are ordered after it, so it cannot wait for them.
+/// If this variable is set, the units are ignored. The first-boot script sets it: the units are ordered after
+/// that script, so it must not wait for them.
 const BYPASS_VARIABLE: &str = "HEARTH_NO_SYSTEMD";
-/// What BusyBox's init runs on a bare-metal node.
+/// The script that BusyBox's init runs on a bare-metal node.
 const METAL_START: &str = "/etc/hearth/start";
 
 pub(super) fn is_init() -> bool {
@@ -47,7 +48,7 @@ pub(super) fn systemctl(args: &[&str]) -> Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
-/// Empty if systemd does not know it.
+/// Returns a property of a unit, or an empty string if systemd does not know it.
 pub(super) fn property(unit: &str, name: &str) -> String {
     systemctl(&["show", "--value", "--property", name, unit]).unwrap_or_default()
 }
@@ -56,22 +57,23 @@ fn is_active(unit: &str) -> bool {
     property(unit, "ActiveState") == "active"
 }
 
-/// Unlike `systemctl is-enabled`, this means the same on NixOS.
+/// Checks `WantedBy`, because `systemctl is-enabled` gives different results on NixOS.
 fn is_enabled(unit: &str) -> bool {
     !property(unit, "WantedBy").is_empty()
 }
 
 pub(super) struct Units {
-    /// `hearth.service`, or `hearth.target` for one unit per process.
+    /// `hearth.service`, or `hearth.target` if each process has its own unit.
     pub(super) name: &'static str,
-    /// The `hearthd` that they run.
+    /// The `hearthd` binary that the units run.
     pub(super) program: PathBuf,
 }
 
 impl Units {
-    /// `None` also if the installed units are for another data directory.
+    /// Returns the units that run this node, or `None` if there are none or they are for another data
+    /// directory.
     pub(super) fn of(layout: &Layout) -> Option<Self> {
-        // A restore runs some of the services in turn, under a supervisor of its own.
+        // A restore ignores the units, because it starts the services in stages under its own supervisor.
         if !is_init()
             || std::env::var_os(BYPASS_VARIABLE).is_some()
             || layout.data.join(RESTORING_FILE).exists()
@@ -104,7 +106,8 @@ impl Units {
         })
     }
 
-    /// Starts what is not running. False if a condition of the units is not met.
+    /// Starts the units that are not running. Returns `false` if they stay inactive because a unit condition
+    /// is not met.
     pub(super) fn start(&self) -> Result<bool> {
         let was_active = self.is_active();
         systemctl(&["start", self.name, GUESTS])?;
@@ -114,9 +117,10 @@ impl Units {
         Ok(self.is_active())
     }
 
-    /// Keeps systemd from restarting a process that had failed.
+    /// Stops the units, so that systemd does not restart a process that had failed.
     pub(super) fn stop(&self) -> Result<()> {
-        // This is that unit's stop command, which the others wait for.
+        // If the guests unit is deactivating, this process is its `ExecStop` command. The other units wait
+        // for that command, so stopping them from here would deadlock.
         if property(GUESTS, "ActiveState") == "deactivating" {
             return Ok(());
         }
@@ -133,18 +137,18 @@ pub(super) fn restart(process: &Process) -> Result<()> {
     systemctl(&["restart", &unit]).map(drop)
 }
 
-/// Whether the node runs with one unit per process.
+/// Returns whether the node is running with one unit per process.
 pub(super) fn runs_processes(layout: &Layout) -> bool {
     Units::of(layout).is_some_and(|units| units.is_per_process() && units.is_active())
 }
 
-/// Whether a supervisor runs that is not that of `hearth.service`.
+/// Returns whether a supervisor is running outside `hearth.service`.
 pub(super) fn has_unmanaged_supervisor(layout: &Layout) -> bool {
     Known::from_file(&layout.pid_file("supervisor"))
         .is_some_and(|supervisor| supervisor.pid.to_string() != property(SERVICE, "MainPID"))
 }
 
-/// What would go wrong at a reboot, and its fix.
+/// Returns the problem that a reboot would cause, if any, and its fix.
 pub(super) fn reboot_problem(layout: &Layout) -> Option<(&'static str, String)> {
     const NOTHING: &str = "nothing starts Hearth at boot or stops it cleanly at shutdown";
     if std::env::var_os(BYPASS_VARIABLE).is_some() || Path::new(METAL_START).exists() {

@@ -11,13 +11,15 @@ use hearth_disk::durable;
 use super::layout::Layout;
 use crate::output::note;
 
-/// The image's build script and the files that it needs, by their paths below `images/`.
+/// The image's build script and its input files, as pairs of a path under `images/` and the contents.
 const SOURCES: &[(&str, &[u8])] = include!(concat!(env!("OUT_DIR"), "/tiny_sources.rs"));
 
-/// Returns the image's file, and makes sure that the agents have their own copy: a checkout may go away.
+/// Returns the path of the image, and ensures that the agents have their own copy, because the source
+/// checkout may be deleted.
 ///
-/// Without a `given` file and without one beside the programs (as after `cargo install`), the image is built from Debian
-/// packages. The cluster also works without it, so a failed build is only a warning.
+/// If no path is specified and no image is installed with the binaries (as after `cargo install`), the image
+/// is built from Debian packages. The cluster also works without the image, so a failed build is only a
+/// warning.
 pub(crate) fn provide(layout: &Layout, given: Option<&Path>) -> Result<Option<PathBuf>> {
     let copy = layout.probe_image();
     let found = given.map(Path::to_path_buf).or_else(beside_programs);
@@ -42,7 +44,7 @@ pub(crate) fn provide(layout: &Layout, given: Option<&Path>) -> Result<Option<Pa
     Ok(copy.exists().then_some(copy))
 }
 
-/// Where `./hearth` and the Debian package put it.
+/// Returns the path at which `./hearth` and the Debian package install the image.
 fn beside_programs() -> Option<PathBuf> {
     let own = std::env::current_exe().ok()?;
     Some(own.parent()?.parent()?.join("images/tiny.qcow2"))
@@ -50,7 +52,7 @@ fn beside_programs() -> Option<PathBuf> {
 
 fn build(image: &Path) -> Result<()> {
     let sources = image.with_extension("sources");
-    // Left by an interrupted run, if it exists.
+    // Remove the sources that an interrupted build may have left.
     let _ = fs::remove_dir_all(&sources);
     let built = unpack(&sources).and_then(|()| {
         let output = Command::new("bash")

@@ -1,6 +1,7 @@
-//! Installs the package's systemd units for programs that come from a clone, a tarball or Cargo.
+//! Installs the package's systemd units for binaries that come from a Git clone, a tarball or Cargo.
 //!
-//! The units run copies of the programs: a build directory may be cleaned, and may be writable by others than root.
+//! The units run copies of the binaries, because a build directory may be cleaned or may be writable by users
+//! other than root.
 
 use std::fs::{self, File};
 use std::io::{self, IsTerminal};
@@ -37,7 +38,7 @@ const UNITS: [(&str, &str); 2] = [
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum InstallUnits {
     Yes,
-    /// Offer it for a new node, in a terminal.
+    /// Prompt the user, but only for a new node and in a terminal.
     Ask,
     No,
 }
@@ -52,7 +53,7 @@ impl InstallUnits {
     }
 }
 
-/// On request installs or updates the units, and moves running services into them. Guests keep running.
+/// If requested, installs or updates the units and moves running services into them. Guests keep running.
 pub(super) async fn prepare(layout: &Layout, choice: InstallUnits, is_new: bool) -> Result<()> {
     let is_wanted = choice == InstallUnits::Yes
         || (choice == InstallUnits::Ask && is_new && check_host(layout).is_ok() && ask()?);
@@ -61,7 +62,7 @@ pub(super) async fn prepare(layout: &Layout, choice: InstallUnits, is_new: bool)
         install(layout)?;
     } else if is_wanted && are_ours() {
         if supervisor::hearthd()?.starts_with(PACKAGED_PROGRAMS) && layout.data == Path::new(PACKAGED_DATA) {
-            // The copies would hide the package's units and its upgrades.
+            // Our copies would shadow the package's units and their upgrades.
             uninstall()?;
         } else {
             install(layout)?;
@@ -95,12 +96,13 @@ pub(super) async fn prepare(layout: &Layout, choice: InstallUnits, is_new: bool)
     Ok(())
 }
 
+/// Moves services that run under a standalone supervisor into the systemd units.
 async fn hand_over(layout: &Layout, units: &Units) -> Result<()> {
     note(format!("moving the services into {}", units.name));
     if units.is_per_process() {
         return services::stop(layout).await;
     }
-    // The processes of a killed supervisor keep running, and the unit's adopts them.
+    // The processes of a killed supervisor keep running, and the unit's supervisor adopts them.
     if let Some(old) = crate::processes::Known::from_file(&layout.pid_file("supervisor")) {
         old.signal(nix::sys::signal::Signal::SIGKILL);
         super::down::wait_gone(old, std::time::Duration::from_secs(10)).await;
@@ -131,6 +133,8 @@ fn uninstall() -> Result<()> {
     systemctl(&["daemon-reload"]).map(drop)
 }
 
+/// Returns whether the installed units were written by `--install-units`, rather than by a package or an
+/// operator.
 fn are_ours() -> bool {
     fs::read_to_string(Path::new(UNIT_DIRECTORY).join(SERVICE)).is_ok_and(|text| text.starts_with(HEADER))
 }
@@ -177,10 +181,11 @@ fn install(layout: &Layout) -> Result<()> {
         changed |= copy_program(&from, &Path::new(PROGRAMS).join(name))
             .with_context(|| format!("cannot copy {name} to {PROGRAMS}"))?;
     }
-    // `hearth.service` last: it marks the installation as complete.
+    // Write `hearth.service` last, because it marks the installation as complete.
     for (name, packaged) in UNITS.into_iter().rev() {
-        // Only the package's earlier units had private directories to rescue backups from. This node may
-        // already keep backups or shared volumes in a home directory.
+        // Drop two of the package's settings. `rescue-backups` is needed only after the package's earlier
+        // units, which had private directories. `ProtectHome` would hide backups or shared volumes that this
+        // node may already keep in a home directory.
         let lines: Vec<_> = packaged
             .lines()
             .filter(|line| !line.contains("rescue-backups") && !line.starts_with("ProtectHome="))
@@ -204,14 +209,15 @@ fn install(layout: &Layout) -> Result<()> {
     Ok(())
 }
 
-/// Tells builds apart, as the supervisor does.
+/// Returns a binary's size and modification time, by which the supervisor also distinguishes builds.
 fn stamp(program: &Path) -> io::Result<(u64, std::time::SystemTime)> {
     program
         .metadata()
         .and_then(|file| Ok((file.len(), file.modified()?)))
 }
 
-/// False if the copy is up to date.
+/// Copies a binary atomically, preserving its modification time. Returns `false` if the copy was already up
+/// to date.
 fn copy_program(from: &Path, to: &Path) -> io::Result<bool> {
     let source = stamp(from)?;
     if stamp(to).ok() == Some(source) {

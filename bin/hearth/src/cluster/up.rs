@@ -36,7 +36,8 @@ pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Re
     check_restore_finished(data)?;
     missing_data::check_data_directory(data, &options.accept_data_loss, context)?;
     if let Some(address) = options.cluster.address {
-        // A first address renames the member, and a missing directory could not follow.
+        // Giving a node its first address renames its Chainfire member and the member's directory. A missing
+        // directory would not be renamed, so check for missing data first.
         if let Some(before) = Layout::load(data)
             .ok()
             .filter(|before| before.spec.address.is_none())
@@ -92,7 +93,7 @@ pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Re
     summary(&layout, vm.as_ref())
 }
 
-/// Refuses to start a node whose restore has not filled its databases.
+/// Refuses to start a node whose restore was interrupted, because its databases may be incomplete.
 fn check_restore_finished(data: &Path) -> Result<()> {
     if !data.join(RESTORING_FILE).exists() {
         return Ok(());
@@ -104,7 +105,7 @@ fn check_restore_finished(data: &Path) -> Result<()> {
     ))
 }
 
-/// VMs can be placed once every node has reported itself.
+/// Waits until all nodes on this machine are ready, so that VMs can be placed.
 async fn wait_nodes(layout: &Layout, client: &PlasmaClient) -> Result<()> {
     let begin = Instant::now();
     let mut progress = Progress::new();
@@ -135,7 +136,8 @@ async fn wait_nodes(layout: &Layout, client: &PlasmaClient) -> Result<()> {
     }
 }
 
-/// Registers the tiny image when it is absent; false when there is no file to register.
+/// Registers the tiny image unless it exists. Returns `false` if it does not exist and there is no file to
+/// upload.
 async fn register_image(client: &PlasmaClient, tiny: Option<PathBuf>) -> Result<bool> {
     let name: Name = "tiny".parse().context("the image's name")?;
     match client.get_image(&name).await {

@@ -1,4 +1,4 @@
-//! One file per subject of the command line.
+//! Dispatches the parsed command line to the commands, which have one module per resource.
 
 mod audit;
 pub(crate) mod backup;
@@ -83,7 +83,7 @@ use crate::cluster::{config, doctor, down, init, join, up};
 use crate::context::Context;
 use crate::output::{Output, note};
 
-/// What every command gets.
+/// The output format, context and global options that every command receives.
 pub(crate) struct Env {
     pub(crate) out: Output,
     pub(crate) context: Context,
@@ -91,14 +91,15 @@ pub(crate) struct Env {
 }
 
 impl Env {
-    /// PlasmaVMC, as the signed-in user.
+    /// Returns a PlasmaVMC client that acts as the signed-in user.
     pub(crate) async fn plasmavmc(&self) -> Result<PlasmaClient> {
         self.context.plasmavmc().await
     }
 }
 
 pub(crate) async fn run(cli: Cli, out: Output) -> Result<()> {
-    // These commands make many unrelated changes, and are safe to repeat without a key.
+    // These commands ignore the idempotency key: they make many unrelated changes, and are safe to repeat
+    // without one.
     let is_setup = matches!(cli.command, Command::Up(_) | Command::Join(_));
     let ignores_key = is_setup || matches!(cli.command, Command::Node(Node::Remove { .. }));
     let idempotency_key = cli.global.idempotency_key.clone().filter(|_| !ignores_key);
@@ -223,7 +224,7 @@ pub(crate) async fn run(cli: Cli, out: Output) -> Result<()> {
         Command::Audit(command) => audit::run(&env, command).await,
         Command::Man { directory } => man::write(&directory),
         Command::Completion { shell } => {
-            // The generator panics on a write error.
+            // Generate into a buffer, because the generator panics on a write error.
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut crate::cli::command(), "hearth", &mut script);
             crate::output::print(String::from_utf8_lossy(&script).trim_end())
@@ -255,8 +256,8 @@ async fn join_cluster(data: &Path, options: Join, context: &Context) -> Result<(
     join::run(data, &options, context).await
 }
 
-/// Everybody on this machine can read the command lines of its processes. With a token on it, this program starts itself
-/// again without: the environment is for its user only.
+/// If the command line has a join token, re-executes this program with the token in the environment instead.
+/// Every user can read a process's command line, but only its owner can read its environment.
 #[cfg(target_os = "linux")]
 fn hide_token() -> Result<()> {
     let mut words = vec![];
@@ -278,7 +279,8 @@ fn hide_token() -> Result<()> {
     Err(error).context("cannot re-execute without the token on the command line")
 }
 
-/// The folder named; else /var/lib/hearth for root, and a folder of the user's own for others.
+/// Returns the data directory: `--data-dir` if set, otherwise /var/lib/hearth for root and a directory under
+/// `XDG_DATA_HOME` for other users.
 fn data_dir(global: &Global) -> PathBuf {
     if let Some(named) = &global.data_dir {
         return named.clone();
@@ -293,7 +295,7 @@ fn data_dir(global: &Global) -> PathBuf {
     home.unwrap_or_else(std::env::temp_dir).join("hearth")
 }
 
-/// A secret from standard input, without its line end.
+/// Reads a secret from standard input and strips the trailing newline.
 pub(crate) fn secret_from_stdin() -> Result<String> {
     let text = text_file::read_up_to("secret on standard input", "-".as_ref(), 8 << 10)?;
     Ok(text.trim_end_matches(['\r', '\n']).to_owned())

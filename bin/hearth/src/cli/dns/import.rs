@@ -1,4 +1,4 @@
-//! Arguments of `hearth dns zone import` and `export`.
+//! Arguments of `hearth dns zone import`, `hearth dns zone export` and `hearth dns import-server`.
 
 use std::path::PathBuf;
 

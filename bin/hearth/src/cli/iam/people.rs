@@ -1,4 +1,4 @@
-//! The arguments for users, groups, directories and the sign-in settings.
+//! Arguments of the `hearth iam` commands for users, groups, LDAP directories and sign-in settings.
 
 use std::path::PathBuf;
 

@@ -1,4 +1,4 @@
-//! The arguments of `hearth iam client`, `provider` and `application`.
+//! Arguments of `hearth iam client`, `hearth iam provider` and `hearth iam application`.
 
 use std::path::PathBuf;
 
@@ -251,7 +251,7 @@ fn algorithm(text: &str) -> Result<IdTokenAlgorithm, &'static str> {
     serde_json::from_value(text.to_ascii_uppercase().into()).map_err(|_| "expected RS256 or ES256")
 }
 
-/// Split at the last `=`, because a provider may name a group by its LDAP DN.
+/// Parses `EXTERNAL=GROUP`. Splits at the last `=`, because a provider may name a group by its LDAP DN.
 fn mapping(text: &str) -> Result<GroupMapping, &'static str> {
     let (external, group) = text
         .rsplit_once('=')
