@@ -1,5 +1,6 @@
-//! How a machine that knows nobody gets the certificate of the cluster's authority: it asks whoever answers, tells
-//! nothing, and believes the answer if its hash is the one in the token.
+//! Trust bootstrap: how a new machine gets the cluster's CA certificate. It downloads the certificate without
+//! verifying the server and without sending any secret, and accepts it only if its hash matches the one in
+//! the join token.
 
 use std::sync::Arc;
 
@@ -15,10 +16,11 @@ use sha2::{Digest, Sha256};
 
 use crate::rest::KindlingClient;
 
-/// The authority's certificate (PEM) from the server at `url`, if it is the one with this hash.
+/// Downloads the CA certificate (PEM) from `url` and checks it against the SHA-256 `hash` from a join token.
 ///
 /// # Errors
-/// [`RestError::Refused`] when it is another one: then somebody else answers there, or the token is of another cluster.
+/// [`RestError::Refused`] if the hash differs: either another server is listening at `url`, or the token
+/// belongs to another cluster.
 pub async fn authority(url: &str, hash: &[u8; 32]) -> Result<String, RestError> {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let tls = rustls::ClientConfig::builder_with_provider(provider.clone())
@@ -34,8 +36,8 @@ pub async fn authority(url: &str, hash: &[u8; 32]) -> Result<String, RestError> 
     Ok(pem)
 }
 
-/// What a token names the hash of: every certificate of the text (DER, one after the other), since each of them will be trusted. None
-/// for a text that is not PEM.
+/// Returns the bytes whose hash a join token pins: the concatenated DER of all certificates in `pem`. All are
+/// included because all will be trusted. Returns `None` if the PEM is malformed.
 #[must_use]
 pub fn pinned(pem: &str) -> Option<Vec<u8>> {
     let all = CertificateDer::pem_slice_iter(pem.as_bytes()).map(|der| Some(der.ok()?.to_vec()));
@@ -52,7 +54,7 @@ fn foreign() -> RestError {
     })
 }
 
-/// Takes any server's certificate: what it answers is checked instead.
+/// A verifier that accepts any server certificate. The caller verifies the response by its hash instead.
 #[derive(Debug)]
 struct AcceptAnyCertificate(Arc<CryptoProvider>);
 

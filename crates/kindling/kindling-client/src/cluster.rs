@@ -1,4 +1,5 @@
-//! What a compute-only node asks of the control plane. The call needs the node's certificate.
+//! The membership request that compute-only nodes send to the control plane. It requires the node's
+//! certificate.
 
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use utoipa::ToSchema;
 use crate::KindlingClient;
 use crate::types::Neighbour;
 
-/// A node that hangs must be noticed quickly.
+/// Short, so that the caller quickly notices a control-plane node that hangs.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The cluster's membership.
@@ -23,10 +24,7 @@ pub struct Membership {
 }
 
 impl KindlingClient {
-    /// The control-plane nodes and the revoked machines.
-    ///
-    /// # Errors
-    /// [`RestError`].
+    /// Returns the control-plane nodes and the revoked machines.
     pub async fn membership(&self) -> Result<Membership, RestError> {
         let request = self.rest.request(Method::GET, "/v1/membership");
         self.rest.json(request.timeout(CALL_TIMEOUT)).await

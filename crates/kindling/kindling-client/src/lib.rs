@@ -1,13 +1,21 @@
-//! What others need to talk to Kindling: the wire types of its REST interface, tokens as people carry them from one
-//! machine to the next, the signed list of what machines are installed from, and a typed client.
+//! Client library for Kindling, the service that installs machines and joins them to a cluster. It holds the
+//! wire types of the REST API, the join token format, the signed manifest of installation files, and a typed
+//! client.
 //!
-//! It does not know who may join, how tokens are kept, nor what a machine does once it has its certificates.
+//! It does not decide who may join, and does not know how tokens are stored or what a machine does with its
+//! certificates.
 //!
-//! Entry points: [`Token`]; [`authority()`], with which a machine that knows nobody begins; [`KindlingClient`]; [`types`];
-//! [`metal`] for machines that have no system yet; [`manifest`]; [`release`] for upgrades; [`cluster`] for compute-only nodes.
+//! Entry points:
+//! - [`KindlingClient`], and the wire types in [`types`]
+//! - [`Token`] and [`authority()`], with which a new machine establishes trust in the cluster
+//! - [`metal`] and [`manifest`] for installing bare-metal machines
+//! - [`release`] for upgrades
+//! - [`cluster`] for compute-only nodes
 //!
-//! Invariants: a token goes only to a server that the cluster's authority vouches for, and the authority is the one whose
-//! hash the token names; wire types only ever gain optional fields.
+//! Invariants:
+//! - A join token is sent only to a server whose certificate was issued by the CA that the token pins by
+//!   hash.
+//! - Wire types change only by gaining optional fields.
 
 mod authority;
 pub mod bmc;

@@ -1,56 +1,54 @@
-//! The signed list of what a machine is installed from.
+//! The manifest: a signed list of the files from which a machine is installed.
 
 use aws_lc_rs::signature::{ED25519, Ed25519KeyPair, KeyPair as _, UnparsedPublicKey};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
 
-/// Name of the manifest's file.
+/// File name of the manifest.
 pub const MANIFEST: &str = "manifest.json";
-/// Name of the file with its signature.
+/// File name of the manifest's signature.
 pub const SIGNATURE: &str = "manifest.sig";
-/// Name of the file with the public key of that signature.
+/// File name of the public key that verifies the signature.
 pub const PUBLIC_KEY: &str = "manifest.pub";
-/// The kernel.
+/// File name of the kernel.
 pub const KERNEL: &str = "kernel";
-/// The initramfs: the installer's, and the installed system's.
+/// File name of the initramfs, which both the installer and the installed system boot with.
 pub const INITRD: &str = "initrd";
-/// The installed system.
+/// File name of the archive of the installed system.
 pub const SYSTEM: &str = "system.tar.gz";
-/// What a machine is installed from.
+/// The files that an installation needs.
 pub const ARTIFACTS: [&str; 3] = [KERNEL, INITRD, SYSTEM];
-/// The version that is written.
+/// The manifest format that this build writes and reads.
 const VERSION: u32 = 1;
 
-/// The list.
+/// The names, sizes and hashes of an image's files.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
+    /// Format version.
     v: u32,
-    /// One entry for each file.
     pub artifacts: Vec<Artifact>,
 }
 
-/// A file.
+/// A file that a manifest lists.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Artifact {
-    /// Its name.
     pub name: String,
-    /// Its size.
     pub size_bytes: u64,
     /// SHA-256 in hex.
     pub sha256: String,
 }
 
-/// Why a manifest is not believed, or cannot be signed.
+/// An error in signing or verifying a manifest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ManifestError {
-    /// The key is not one.
+    /// The key is malformed.
     #[error("invalid manifest signing key")]
     Key,
-    /// Somebody else has written it, or changed it since.
+    /// The manifest was signed with another key, or modified after signing.
     #[error("invalid manifest signature: it was modified after it was signed, or belongs to another cluster")]
     Signature,
-    /// Signed, but of a later version.
+    /// The signature is valid, but the manifest is malformed or has another format version.
     #[error(
         "the manifest is not in format version {VERSION}, the only one that this build reads; \
          publish an installer from the build that wrote it (`hearth metal publish`)"
@@ -63,22 +61,22 @@ pub enum ManifestError {
 pub struct ManifestKey(Ed25519KeyPair);
 
 impl ManifestKey {
-    /// The key that follows from these 32 random bytes.
+    /// Derives the key pair from a random seed.
     ///
     /// # Errors
-    /// [`ManifestError::Key`] when they are not 32.
+    /// [`ManifestError::Key`] if the seed is not 32 bytes long.
     pub fn from_seed(seed: &[u8]) -> Result<Self, ManifestError> {
         let pair = Ed25519KeyPair::from_seed_unchecked(seed);
         pair.map(Self).map_err(|_| ManifestError::Key)
     }
 
-    /// The half that machines get.
+    /// Returns the public key in URL-safe base64. Machines use it to verify manifests.
     #[must_use]
     pub fn public(&self) -> String {
         URL_SAFE_NO_PAD.encode(self.0.public_key())
     }
 
-    /// The signature of a manifest's text.
+    /// Signs the text of a manifest, and returns the signature in URL-safe base64.
     #[must_use]
     pub fn sign(&self, text: &[u8]) -> String {
         URL_SAFE_NO_PAD.encode(self.0.sign(text))
@@ -86,7 +84,6 @@ impl ManifestKey {
 }
 
 impl Manifest {
-    /// A list of these files.
     #[must_use]
     pub const fn new(artifacts: Vec<Artifact>) -> Self {
         Self {
@@ -95,10 +92,7 @@ impl Manifest {
         }
     }
 
-    /// The manifest in `text`, if the holder of `key` has signed exactly that.
-    ///
-    /// # Errors
-    /// [`ManifestError`].
+    /// Verifies the signature of `text` with the public key `key`, and only then parses `text`.
     pub fn verified(text: &[u8], signature: &str, key: &str) -> Result<Self, ManifestError> {
         let key = URL_SAFE_NO_PAD.decode(key).map_err(|_| ManifestError::Key)?;
         let signature = URL_SAFE_NO_PAD

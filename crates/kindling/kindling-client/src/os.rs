@@ -1,5 +1,6 @@
-//! The operating system of a bare-metal node. An image's files are uploaded as [releases](crate::release), staged in the spare
-//! slot, and booted on trial.
+//! Operating system updates of bare-metal nodes. An image's files are uploaded as [releases](crate::release)
+//! and staged in the spare system slot. The node then boots that slot once, and keeps it only if it becomes
+//! healthy.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +13,7 @@ use crate::KindlingClient;
 use crate::manifest::{ARTIFACTS, Manifest, ManifestError};
 use crate::release::Release;
 
-/// In a node's `/etc/hearth`: the public key that its images must be signed with.
+/// Name of the file in a node's `/etc/hearth` with the public key that verifies its images.
 pub const KEY_FILE: &str = "image-key";
 
 /// What a node is doing with its system slots.
@@ -20,14 +21,14 @@ pub const KEY_FILE: &str = "image-key";
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum OsActivity {
-    /// Nothing.
+    /// No update is in progress.
     #[default]
     Idle,
-    /// It unpacks an image into the spare slot.
+    /// The node is unpacking an image into the spare slot.
     Staging,
-    /// It shuts down to boot the spare slot.
+    /// The node is shutting down to boot the spare slot.
     Rebooting,
-    /// It runs an image on trial, and checks its health.
+    /// The node has booted a new image and is checking its health.
     Verifying,
 }
 
@@ -35,11 +36,12 @@ pub enum OsActivity {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct OsStatus {
-    /// The running image; `original` on a node from before system slots. Absent unless the node runs Hearth's bare-metal system.
+    /// The running image, or `original` on a node that was installed before system slots existed. Absent
+    /// unless the node runs Hearth's bare-metal system.
     pub running: Option<String>,
     /// The image in the spare slot.
     pub spare: Option<Release>,
-    /// The same, if it has been the default before.
+    /// The image in the spare slot, if that image has been the default before.
     pub previous: Option<Release>,
     /// The progress of an update.
     pub activity: OsActivity,
@@ -64,7 +66,7 @@ pub struct SignedImage {
     pub signature: String,
     /// The text of `manifest.pub`.
     pub key: String,
-    /// Trust this key from now on, instead of the node's present one.
+    /// Trust this key from now on, instead of the node's current key.
     #[serde(default)]
     pub replace_key: bool,
 }
@@ -73,19 +75,21 @@ pub struct SignedImage {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ImageFile {
-    /// Its name in the image's directory.
+    /// File name in the image's directory.
     pub name: &'static str,
-    /// The name that it is uploaded under. That of the system also names the image.
+    /// The release name under which the file is uploaded. The system archive's release name also identifies
+    /// the image.
     pub release: Release,
     /// SHA-256 in hex.
     pub sha256: String,
 }
 
 impl SignedImage {
-    /// The kernel, the initrd and the system. `None` if the manifest lacks one, as that of a NixOS installer.
+    /// Verifies the manifest and returns the kernel, the initrd and the system archive. Returns `None` if one
+    /// of them is missing, as in the manifest of a NixOS installer.
     ///
     /// # Errors
-    /// When `key` has not signed the manifest.
+    /// Fails if the manifest was not signed with `key`.
     pub fn files(&self) -> Result<Option<[ImageFile; 3]>, ManifestError> {
         let manifest = Manifest::verified(self.manifest.as_bytes(), &self.signature, self.key.trim())?;
         let files = ARTIFACTS.into_iter().filter_map(|name| {
@@ -107,7 +111,7 @@ impl SignedImage {
 pub enum OsUpdate {
     /// Replace the spare slot with an image whose files were uploaded as releases.
     Stage(SignedImage),
-    /// Reboot into the spare slot. It becomes the default if the node gets healthy.
+    /// Reboot into the spare slot. It becomes the default if the node becomes healthy.
     Boot(TrialBoot),
 }
 
@@ -115,7 +119,7 @@ pub enum OsUpdate {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TrialBoot {
-    /// The image in that slot.
+    /// The image that the spare slot must contain.
     pub image: Release,
     /// Seconds after the boot within which the node must be healthy.
     #[schema(minimum = 60, maximum = 7200)]
@@ -127,29 +131,24 @@ impl KindlingClient {
         format!("{}os", self.releases.strip_suffix("releases").unwrap_or_default())
     }
 
-    /// The operating system of the machine that [`Self::releases`] asks.
-    ///
-    /// # Errors
-    /// [`RestError`].
+    /// Returns the OS status of the server's machine, or of the node selected with [`Self::for_node`].
     pub async fn os(&self) -> Result<OsStatus, RestError> {
         self.rest
             .json(self.rest.request(Method::GET, &self.os_path()))
             .await
     }
 
-    /// [`Self::os`] as the machine sent it, with the fields and values of later releases. A server forwards this.
-    ///
-    /// # Errors
-    /// [`RestError`].
+    /// Like [`Self::os`], but returns the raw JSON, so that a server can forward fields and values from later
+    /// releases.
     pub async fn os_json(&self) -> Result<serde_json::Value, RestError> {
         let request = self.rest.request(Method::GET, &self.os_path());
         self.rest.strict_json(request).await
     }
 
-    /// Begins a step. It has ended when [`Self::os`] reports the node as idle.
+    /// Starts a step of an update. The step has finished when [`Self::os`] reports the node as idle.
     ///
     /// # Errors
-    /// [`RestError`]; a refusal during another step.
+    /// The server refuses the request while another step is running.
     pub async fn update_os(&self, step: &OsUpdate) -> Result<(), RestError> {
         self.rest
             .body(self.rest.request(Method::POST, &self.os_path()).json(step))

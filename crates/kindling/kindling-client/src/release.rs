@@ -1,7 +1,9 @@
-//! Builds of `hearthd` that a machine's processes run with.
+//! Releases: the builds of `hearthd` from which a machine's processes run.
 //!
-//! Kindling keeps the files, and passes questions on to the machine's supervisor, who starts processes: over [`SOCKET`] one
-//! `Option<Trial>` (none: only a look) and one `Result<Releases, String>` back, as JSON. During a trial the supervisor does not answer.
+//! Kindling stores the binaries and forwards requests to the machine's supervisor, which starts the
+//! processes. The two exchange JSON over [`SOCKET`]. The request is an `Option<Trial>`, where `None` only
+//! reads the status, and the response is a `Result<Releases, String>`. The supervisor does not respond while
+//! it is trying a new release.
 
 use std::fmt;
 use std::str::FromStr;
@@ -15,14 +17,14 @@ use utoipa::ToSchema;
 
 use crate::KindlingClient;
 
-/// The folder of releases, each under its name, in Kindling's data folder.
+/// Subdirectory of Kindling's data directory that holds one file for each release.
 pub const FOLDER: &str = "releases";
-/// The supervisor's socket in that folder.
+/// File name of the supervisor's socket in [`FOLDER`].
 pub const SOCKET: &str = "supervisor.sock";
-/// Digits of a release's name.
+/// Number of hexadecimal digits in a release name.
 const DIGITS: usize = 16;
 const INSTALLED: &str = "installed";
-/// Longest that sending a program may take.
+/// Timeout for uploading a binary.
 const SEND_TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// A build of `hearthd`: the first 16 hexadecimal digits of its SHA-256, or `installed` for the installed binary.
@@ -31,19 +33,19 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(1800);
 #[schema(value_type = String, pattern = "^(installed|[0-9a-fA-F]{16})$")]
 pub struct Release(Option<String>);
 
-/// A text that names no release.
+/// The error for a string that is not a valid release name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a release is `installed` or has 16 hexadecimal digits; `hearth cluster releases` shows them")]
 pub struct ReleaseError;
 
 impl Release {
-    /// That of a program with this SHA-256.
+    /// Returns the release of the binary with this SHA-256.
     #[must_use]
     pub fn of(sha256: [u8; 32]) -> Self {
         Self(Some(hex::encode(&sha256[..DIGITS / 2])))
     }
 
-    /// The name of its file in [`FOLDER`]; none for the installed program.
+    /// Returns the release's file name in [`FOLDER`], or `None` for the installed binary.
     #[must_use]
     pub fn file_name(&self) -> Option<&str> {
         self.0.as_deref()
@@ -109,7 +111,7 @@ pub struct Releases {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct Compatibility {
-    /// Empty if it can.
+    /// The records that the release cannot read. Empty if it is compatible.
     pub unreadable: Vec<UnreadableRecords>,
 }
 
@@ -119,20 +121,20 @@ pub struct Compatibility {
 pub struct UnreadableRecords {
     /// The ID of the format.
     pub format: String,
-    /// What has this format.
+    /// The kind of records that use this format.
     pub description: String,
     /// What to do before a rollback.
     pub fix: String,
-    /// Whether they prevent a rollback. Otherwise the release only ignores them.
+    /// Whether the records prevent a rollback. Otherwise the release only ignores them.
     pub blocks: bool,
     /// The number of resources, or 0 if they were not counted.
     pub count: u64,
-    /// The first 20 of them.
+    /// The names of the first 20 resources.
     pub names: Vec<String>,
 }
 
 impl UnreadableRecords {
-    /// An empty list.
+    /// Creates an entry that lists no resources yet.
     #[must_use]
     pub fn new(format: &str, description: &str, fix: &str, blocks: bool) -> Self {
         Self {
@@ -147,44 +149,43 @@ impl UnreadableRecords {
 }
 
 impl KindlingClient {
-    /// Checks the cluster's records against a release that this server's machine has.
+    /// Checks whether `release`, which must be stored on the server's machine, can read the cluster's
+    /// records.
     ///
     /// # Errors
-    /// [`RestError`]; not found if the server predates the check.
+    /// Servers that predate this check return "not found".
     pub async fn compatibility(&self, release: &Release) -> Result<Compatibility, RestError> {
         let path = format!("/v1/releases/{release}/compatibility");
         self.rest.json(self.rest.request(Method::GET, &path)).await
     }
 
-    /// A client whose release calls go to a compute-only node. The server forwards them, so the node never sees the caller's token.
+    /// Directs this client's release calls to a compute-only node. The server forwards them, so the node
+    /// never sees the caller's token.
     #[must_use]
     pub fn for_node(mut self, node: &Name) -> Self {
         self.releases = format!("/v1/machines/{node}/releases");
         self
     }
 
-    /// What this server's machine runs.
+    /// Returns the machine's upgrade status.
     ///
     /// # Errors
-    /// [`RestError`]; unavailable during a trial.
+    /// The status is unavailable while the machine is trying a new release.
     pub async fn releases(&self) -> Result<Releases, RestError> {
         self.rest
             .json(self.rest.request(Method::GET, &self.releases))
             .await
     }
 
-    /// Gives it a program.
+    /// Uploads the binary of a release.
     ///
     /// # Errors
-    /// [`RestError`]; a refusal when the bytes are not that release.
+    /// The server refuses a binary whose hash does not match `release`.
     pub async fn send_release(&self, release: &Release, program: Vec<u8>) -> Result<(), RestError> {
         self.stream_release(release, program.into()).await
     }
 
-    /// The same from a stream.
-    ///
-    /// # Errors
-    /// As [`Self::send_release`].
+    /// Like [`Self::send_release`], but streams the binary.
     pub async fn stream_release(&self, release: &Release, program: reqwest::Body) -> Result<(), RestError> {
         let request = self
             .rest
@@ -196,10 +197,10 @@ impl KindlingClient {
             .map(drop)
     }
 
-    /// Begins a trial. The next answer of [`Self::releases`] says what became of it.
+    /// Starts a trial of a release. The next successful call of [`Self::releases`] reports the outcome.
     ///
     /// # Errors
-    /// [`RestError`]; a refusal when the machine has not that release.
+    /// The server refuses a release that has not been uploaded to the machine.
     pub async fn try_release(&self, trial: &Trial) -> Result<(), RestError> {
         self.rest
             .body(self.rest.request(Method::POST, &self.releases).json(trial))

@@ -21,7 +21,7 @@ pub struct ReissueRequest {
     /// The old certificate in PEM format.
     #[schema(max_length = 8192)]
     pub certificate: String,
-    /// A time at which it is valid, in seconds since the Unix epoch.
+    /// A time at which the old certificate is valid, in seconds since the Unix epoch.
     pub valid_at: u64,
     /// PKCS#10 request in PEM format, signed with the old certificate's key.
     #[schema(max_length = 8192)]
@@ -48,10 +48,8 @@ pub enum ReissueError {
     File(#[from] std::io::Error),
 }
 
-/// Gets a new certificate for `identity` from the first of the comma-separated `urls` that responds, and stores it.
-///
-/// # Errors
-/// [`ReissueError`]; the old certificate is unchanged then.
+/// Gets a new certificate for `identity` from the first of the comma-separated `urls` that responds, and
+/// stores it. On an error, the old certificate is unchanged.
 pub async fn reissue(urls: &str, identity: &Identity) -> Result<(), ReissueError> {
     let files = identity.files();
     let csr = rcgen::KeyPair::from_pem(&fs::read_to_string(&files.key)?)
@@ -68,11 +66,13 @@ pub async fn reissue(urls: &str, identity: &Identity) -> Result<(), ReissueError
     };
     let (not_before, not_after) = identity.validity();
     let is_valid = (not_before..not_after).contains(&SystemTime::now());
-    // Anonymous first: the handshake fails with a certificate that is not valid by the server's clock.
+    // Try without a client certificate first, because the handshake fails if the certificate is not valid by
+    // the server's clock.
     let reissued = match send(KindlingClient::new(urls, &files.ca, None)?, &request).await {
         Err(error) if is_valid && error.kind() == Some(ErrorKind::PermissionDenied) => {
             let authenticated = send(KindlingClient::with_identity(urls, identity)?, &request).await;
-            // A removed machine's connection is just closed, so the first refusal says more.
+            // The server closes a removed machine's connection without a response. In that case the first
+            // error is more informative.
             authenticated.map_err(|second| {
                 if matches!(second, RestError::Refused(_)) {
                     second

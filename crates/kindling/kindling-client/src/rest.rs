@@ -1,4 +1,4 @@
-//! The typed client of the REST interface.
+//! The typed client of Kindling's REST API.
 
 use std::path::Path;
 use std::time::Duration;
@@ -13,7 +13,6 @@ use crate::types::{
     NewToken, SealKey, TokenRequest,
 };
 
-/// Longest a call may take.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 const KINDLING: Server = Server {
     name: "Kindling",
@@ -29,27 +28,18 @@ pub struct KindlingClient {
 }
 
 impl KindlingClient {
-    /// A client of the server at `url` (such as `https://10.0.0.1:8445`) that trusts the CA in `ca` and signs in with
-    /// `token`, if there is one.
-    ///
-    /// # Errors
-    /// [`RestError`] when the CA's file cannot be used.
+    /// Creates a client of the server at `url` (such as `https://10.0.0.1:8445`) that trusts the CA in the
+    /// file `ca`. With a `token`, requests are authenticated by it.
     pub fn new(url: &str, ca: &Path, token: Option<&str>) -> Result<Self, RestError> {
         Self::with(url, anonymous_client_config(ca)?, token)
     }
 
-    /// A client that shows a certificate.
-    ///
-    /// # Errors
-    /// [`RestError`] when no client can be made of it.
+    /// Creates a client that authenticates with the certificate of `identity`.
     pub fn with_identity(url: &str, identity: &Identity) -> Result<Self, RestError> {
         Self::with(url, rustls::ClientConfig::clone(&identity.client_config()), None)
     }
 
-    /// A service's client that acts as the holder of `token`.
-    ///
-    /// # Errors
-    /// [`RestError`] if the URL or the token is unusable.
+    /// Creates a client with which a service acts on behalf of the holder of `token`.
     pub fn on_behalf_of(url: &str, identity: &Identity, token: &str) -> Result<Self, RestError> {
         let tls = rustls::ClientConfig::clone(&identity.client_config());
         Self::with(url, tls, Some(token))
@@ -63,24 +53,22 @@ impl KindlingClient {
         })
     }
 
-    /// The same client, whose mutations carry this idempotency key.
+    /// Sends `key` as the idempotency key of this client's mutating requests.
     #[must_use]
     pub fn with_idempotency_key(mut self, key: &str) -> Self {
         self.rest = self.rest.with_idempotency_key(key);
         self
     }
 
-    /// The authority's certificate, PEM. Whoever does not trust the server yet asks [`crate::authority()`].
+    /// Returns the CA certificate in PEM format. A caller that does not trust the server yet must use
+    /// [`crate::authority()`], which checks the hash.
     pub(crate) async fn authority(&self) -> Result<String, RestError> {
         self.rest
             .text(self.rest.request(Method::GET, "/v1/authority"))
             .await
     }
 
-    /// Makes a token for one machine.
-    ///
-    /// # Errors
-    /// [`RestError`].
+    /// Creates a join token for one machine with all roles.
     pub async fn create_token(&self, new: &NewToken) -> Result<MadeToken, RestError> {
         self.rest
             .json(self.rest.request(Method::POST, "/v1/tokens").json(new))
@@ -90,57 +78,46 @@ impl KindlingClient {
     /// Creates a join token that may be limited to some roles.
     ///
     /// # Errors
-    /// [`RestError`]; servers of the first release refuse roles.
+    /// Servers of the first release refuse a request with roles.
     pub async fn create_join_token(&self, request: &TokenRequest) -> Result<MadeToken, RestError> {
         self.rest
             .json(self.rest.request(Method::POST, "/v1/tokens").json(request))
             .await
     }
 
-    /// The roles and certificates that a token grants. The token stays unused.
+    /// Returns the roles and certificates that a token grants, without consuming the token.
     ///
     /// # Errors
-    /// [`RestError`]; not found on servers of the first release.
+    /// Servers of the first release return "not found".
     pub async fn join_plan(&self, request: &JoinPlanRequest) -> Result<JoinPlan, RestError> {
         self.rest
             .strict_json(self.rest.request(Method::POST, "/v1/join/plan").json(request))
             .await
     }
 
-    /// Asks for this machine's certificates. The same request again gets the same answer.
-    ///
-    /// # Errors
-    /// [`RestError`].
+    /// Joins the cluster and returns this machine's certificates. Repeating the same request returns the same
+    /// response.
     pub async fn join(&self, request: &JoinRequest) -> Result<JoinAnswer, RestError> {
         self.rest
             .strict_json(self.rest.request(Method::POST, "/v1/join").json(request))
             .await
     }
 
-    /// The seal key of the service whose certificate this client shows.
-    ///
-    /// # Errors
-    /// [`RestError`].
+    /// Returns the seal key of the service that this client's certificate identifies.
     pub async fn seal_key(&self) -> Result<SealKey, RestError> {
         self.rest
             .strict_json(self.rest.request(Method::GET, "/v1/seal-key"))
             .await
     }
 
-    /// The machines.
-    ///
-    /// # Errors
-    /// [`RestError`].
+    /// Lists the cluster's machines.
     pub async fn machines(&self) -> Result<MachineList, RestError> {
         self.rest
             .json(self.rest.request(Method::GET, "/v1/machines"))
             .await
     }
 
-    /// The machines with their roles.
-    ///
-    /// # Errors
-    /// [`RestError`].
+    /// Lists the cluster's machines with their roles.
     pub async fn machine_details(&self) -> Result<Vec<MachineDetails>, RestError> {
         let page: MachinePage = self
             .rest
@@ -149,10 +126,7 @@ impl KindlingClient {
         Ok(page.machines)
     }
 
-    /// Takes a machine out of the cluster, for ever: its certificates are refused from then on.
-    ///
-    /// # Errors
-    /// [`RestError`].
+    /// Permanently removes a machine from the cluster and revokes its certificates.
     pub async fn remove_machine(&self, node: &Name) -> Result<(), RestError> {
         let path = format!("/v1/machines/{node}");
         self.rest

@@ -1,4 +1,4 @@
-//! The line that lets one machine in: `NODE.SECRET.HASH`.
+//! The join token, which admits one machine to the cluster. Its text form is `NODE.SECRET.HASH`.
 
 use std::fmt;
 use std::str::FromStr;
@@ -8,27 +8,27 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use hearth_types::Name;
 use sha2::{Digest, Sha256};
 
-/// Bytes of a secret.
 const SECRET_BYTES: usize = 16;
 
-/// A token: which node the machine becomes, the proof that it may, and the hash of the authority that it is to trust.
+/// A join token: the new node's name, the secret that authorizes the join, and the hash of the CA that the
+/// machine must trust.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Token {
-    /// The node that the machine becomes.
+    /// The name under which the machine joins.
     pub node: Name,
     /// 128 random bits in base64.
     pub secret: String,
-    /// SHA-256 of the authority's certificate (DER).
+    /// SHA-256 of the CA certificate (DER).
     pub authority: [u8; 32],
 }
 
-/// A text that is no token.
+/// The error for a string that is not a valid join token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid join token; copy the whole line that `hearth node token create` printed")]
 pub struct TokenError;
 
 impl Token {
-    /// A token of these random bytes for a cluster with this authority (DER).
+    /// Creates a token from a random secret and the cluster's CA certificate (DER).
     #[must_use]
     pub fn new(node: Name, secret: [u8; SECRET_BYTES], authority: &[u8]) -> Self {
         Self {

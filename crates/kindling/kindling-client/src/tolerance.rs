@@ -1,8 +1,9 @@
-//! How this client treats the responses of later releases.
+//! Forward compatibility: how this client handles fields and enum values that later servers add to responses.
 
 use hearth_service::rest::tolerance::{Tolerance, WriteBack};
 
-/// Public for the test that compares it with the OpenAPI document.
+/// The placeholders for unknown enum values, and the response fields that clients send back in requests.
+/// Public only for the test that compares it with the OpenAPI document.
 #[doc(hidden)]
 pub const TOLERANCE: Tolerance = Tolerance {
     stand_ins: &["unknown", "verifying"],

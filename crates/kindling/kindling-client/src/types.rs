@@ -1,4 +1,4 @@
-//! What goes over the REST interface.
+//! Wire types for join tokens, joining and the list of machines.
 
 use std::net::IpAddr;
 
@@ -63,7 +63,7 @@ pub struct TokenRequest {
 #[derive(Clone, Serialize, Deserialize, ToSchema)]
 #[expect(
     missing_debug_implementations,
-    reason = "it carries a secret, which no log shall have"
+    reason = "contains a secret that must not be logged"
 )]
 pub struct MadeToken {
     /// The token, for `hearth join --token`.
@@ -79,7 +79,7 @@ pub struct MadeToken {
 #[derive(Clone, Serialize, Deserialize, ToSchema)]
 #[expect(
     missing_debug_implementations,
-    reason = "it carries a secret, which no log shall have"
+    reason = "contains a secret that must not be logged"
 )]
 #[serde(deny_unknown_fields)]
 pub struct JoinPlanRequest {
@@ -144,7 +144,7 @@ pub struct PlannedProcess {
 #[derive(Clone, Serialize, Deserialize, ToSchema)]
 #[expect(
     missing_debug_implementations,
-    reason = "it carries a secret, which no log shall have"
+    reason = "contains a secret that must not be logged"
 )]
 #[serde(deny_unknown_fields)]
 pub struct JoinRequest {
@@ -179,7 +179,7 @@ pub struct JoinAnswer {
     pub domain: String,
     /// Issuer URL of the cluster's access tokens.
     pub issuer: String,
-    /// One for each signing request.
+    /// One certificate for each signing request.
     pub certificates: Vec<Certificate>,
     /// The other control-plane nodes.
     pub others: Vec<Neighbour>,
@@ -209,7 +209,7 @@ pub struct Neighbour {
 #[derive(Clone, Serialize, Deserialize, ToSchema)]
 #[expect(
     missing_debug_implementations,
-    reason = "it carries a secret, which no log shall have"
+    reason = "contains a secret that must not be logged"
 )]
 pub struct SealKey {
     /// 32 bytes in base64.

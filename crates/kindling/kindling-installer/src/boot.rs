@@ -1,4 +1,5 @@
-//! Boot loaders. Every boot disk gets its own, with a copy of the kernel, so that each boots without the others.
+//! Installs boot loaders. Every boot disk gets its own loader and a copy of the kernel, so that it can boot
+//! without the other disks.
 
 use std::fs::{self, OpenOptions};
 use std::io::Write;
@@ -12,16 +13,16 @@ use crate::host::Found;
 use crate::program::{run, text};
 use crate::storage::partition_device;
 
-/// Where a boot partition is mounted.
+/// Mount point of the boot partition that is being written.
 pub(crate) const MOUNT: &str = "/run/hearth/boot";
-/// Boot code and boot manager, which the image has.
+/// The BIOS boot code and the UEFI boot manager in the installer's image.
 const BOOT_CODE: &str = "/usr/share/hearth/gptmbr.bin";
 const BOOT_MANAGER: &str = "/usr/share/hearth/systemd-bootx64.efi";
-/// Bytes of boot code that fit before the partition table.
+/// Space for boot code in the first sector, before the partition table.
 const MAX_BOOT_CODE: usize = 440;
 
-/// Formats and fills a disk's boot partition. For UEFI: systemd-boot, where every firmware looks. For BIOS: extlinux, and
-/// code in the disk's first sector.
+/// Formats and populates a disk's boot partition. For UEFI, it installs systemd-boot at the fallback path
+/// that every firmware tries. For BIOS, it installs extlinux and writes boot code to the disk's first sector.
 pub(crate) fn install(found: &Found, files: &Path, image: &str, arguments: &str) -> Result<String> {
     let boot = Path::new(MOUNT);
     let partition = text(&partition_device(&found.device, 1));

@@ -1,4 +1,7 @@
-//! What lies at the two ends of a disk: there partition tables, RAID, LVM, ZFS and file systems are known by.
+//! Raw disk access: checks whether a disk is blank, erases it, and saves the installer's secret on it.
+//!
+//! The signatures of partition tables, RAID, LVM, ZFS and file systems are stored near the start or the end
+//! of a disk, so checking or erasing both ends is enough to detect or remove them.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -7,14 +10,15 @@ use std::path::Path;
 use hearth_disk::durable;
 use nix::fcntl::{FallocateFlags, fallocate};
 
-/// How much of each end is looked at, and erased.
+/// Size of the region at each end of a disk that is checked and erased.
 const END: u64 = 1 << 20;
-/// Where the note stands: behind the partition table (34 sectors), before the first partition (at 1 MiB).
+/// Offset of the saved secret: after the partition table (34 sectors) and before the first partition (at 1
+/// MiB).
 const NOTE_AT: u64 = 32 << 10;
 const NOTE: &str = "hearth installs here: ";
 const MAX_NOTE: usize = 200;
 
-/// Whether both ends are zeros.
+/// Returns whether both ends of the disk contain only zeros.
 pub(crate) fn is_blank(device: &Path) -> io::Result<bool> {
     let mut file = File::open(device)?;
     let size = file.seek(SeekFrom::End(0))?;
@@ -29,7 +33,7 @@ pub(crate) fn is_blank(device: &Path) -> io::Result<bool> {
     Ok(true)
 }
 
-/// Makes both ends zeros.
+/// Overwrites both ends of the disk with zeros.
 pub(crate) fn erase(device: &Path) -> io::Result<()> {
     let mut file = OpenOptions::new().write(true).open(device)?;
     let size = file.seek(SeekFrom::End(0))?;
@@ -40,7 +44,8 @@ pub(crate) fn erase(device: &Path) -> io::Result<()> {
     durable::sync_file(&file)
 }
 
-/// Makes all of it zeros: at once where the disk guarantees zeros for unmapped blocks, else by writing them.
+/// Zeroes the whole disk. This is fast if the disk guarantees that unmapped blocks read as zeros; otherwise
+/// the kernel writes them.
 pub(crate) fn zero(device: &Path) -> io::Result<()> {
     let mut file = OpenOptions::new().write(true).open(device)?;
     let size = i64::try_from(file.seek(SeekFrom::End(0))?).map_err(io::Error::other)?;
@@ -49,8 +54,8 @@ pub(crate) fn zero(device: &Path) -> io::Result<()> {
     durable::sync_file(&file)
 }
 
-/// Leaves the machine's secret on a disk that is being installed on, so that the machine is known again when its power is
-/// cut.
+/// Saves the installer's secret on a target disk, so that the machine can still authenticate to Kindling
+/// after a power failure.
 pub(crate) fn remember(device: &Path, secret: &str) -> io::Result<()> {
     let mut file = OpenOptions::new().write(true).open(device)?;
     file.seek(SeekFrom::Start(NOTE_AT))?;
@@ -58,7 +63,7 @@ pub(crate) fn remember(device: &Path, secret: &str) -> io::Result<()> {
     durable::sync_file(&file)
 }
 
-/// Takes the secret off again: whoever uses the installed system can read the disk.
+/// Removes the saved secret, because users of the installed system may be able to read the disk.
 pub(crate) fn forget(device: &Path) -> io::Result<()> {
     let mut file = OpenOptions::new().write(true).open(device)?;
     file.seek(SeekFrom::Start(NOTE_AT))?;
@@ -66,7 +71,7 @@ pub(crate) fn forget(device: &Path) -> io::Result<()> {
     durable::sync_file(&file)
 }
 
-/// The secret that an earlier start of this machine has left.
+/// Returns the secret that an earlier boot of the installer saved, if there is one.
 pub(crate) fn recall(device: &Path) -> Option<String> {
     let mut file = File::open(device).ok()?;
     file.seek(SeekFrom::Start(NOTE_AT)).ok()?;
@@ -88,7 +93,8 @@ mod tests {
         let size = 5 << 20;
         File::create(&device).unwrap().set_len(size).unwrap();
         assert!(is_blank(&device).unwrap());
-        // A boot sector, an ext4 superblock, a btrfs one, the second partition table.
+        // The offsets of a boot sector signature, an ext4 superblock, a btrfs superblock and the backup GPT
+        // header.
         for at in [510, 1080, 0x10040, size - 512] {
             let mut file = OpenOptions::new().write(true).open(&device).unwrap();
             file.seek(SeekFrom::Start(at)).unwrap();

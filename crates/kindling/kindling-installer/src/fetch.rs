@@ -1,4 +1,5 @@
-//! What is installed: fetched into memory over plain HTTP, and compared with the signed manifest.
+//! Downloads the installation files into memory over plain HTTP, and verifies them against the signed
+//! manifest.
 
 use std::fs::File;
 use std::io::Write;
@@ -11,15 +12,16 @@ use kindling_client::manifest::{ARTIFACTS, Artifact, MANIFEST, Manifest, SIGNATU
 use kindling_client::metal::Order;
 use sha2::{Digest, Sha256};
 
-/// Longest text of a manifest, and of its signature.
+/// Size limit of the manifest and of its signature.
 const MAX_TEXT: usize = 64 << 10;
-/// Longest silence on a connection before the rest is asked for on another one.
+/// If a connection delivers no data for this long, the download resumes on a new connection.
 const SILENCE: Duration = Duration::from_secs(30);
-/// Attempts in a row that bring nothing.
+/// A download fails after this many consecutive attempts without progress.
 const MAX_VAIN: u32 = 30;
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Fetches everything into `folder`. What is there afterwards is what was signed.
+/// Downloads all installation files into `dir`, and returns a log of their sizes and hashes. On success,
+/// every file matches the signed manifest.
 pub(crate) async fn everything(kindling: &KindlingClient, order: &Order, folder: &Path) -> Result<String> {
     let text = short(kindling, order, MANIFEST).await?;
     let signature = String::from_utf8(short(kindling, order, SIGNATURE).await?)?;
@@ -37,6 +39,7 @@ pub(crate) async fn everything(kindling: &KindlingClient, order: &Order, folder:
     Ok(log)
 }
 
+/// Downloads the manifest or its signature in a single attempt.
 async fn short(kindling: &KindlingClient, order: &Order, name: &str) -> Result<Vec<u8>> {
     let url = format!("{}/{name}", order.artifacts);
     let whole = async {
@@ -52,13 +55,14 @@ async fn short(kindling: &KindlingClient, order: &Order, name: &str) -> Result<V
     arrived.with_context(|| format!("timed out downloading `{name}`"))?
 }
 
-/// A file on its way into memory.
+/// A partly downloaded file, with the hash and size of the data so far.
 struct Arriving {
     file: File,
     digest: Sha256,
     size_bytes: u64,
 }
 
+/// Downloads one file to `path`, resuming after broken connections, and checks its hash.
 async fn one(kindling: &KindlingClient, order: &Order, artifact: &Artifact, path: &Path) -> Result<()> {
     let name = &artifact.name;
     let file = File::create(path).with_context(|| format!("cannot make `{}`", path.display()))?;
@@ -91,7 +95,8 @@ async fn one(kindling: &KindlingClient, order: &Order, artifact: &Artifact, path
 }
 
 impl Arriving {
-    /// Takes what one connection brings.
+    /// Resumes the download on a new connection. Reads until the connection ends or the file has `limit`
+    /// bytes.
     async fn go_on(&mut self, kindling: &KindlingClient, url: &str, limit: u64) -> Result<()> {
         let download = tokio::time::timeout(SILENCE, kindling.download(url, self.size_bytes)).await;
         let mut download = download.context("timed out waiting for a response")??;
@@ -123,11 +128,12 @@ mod tests {
 
     use super::*;
 
-    /// Serves these files; each connection breaks after `most` bytes of one.
+    /// Serves `files` over HTTP and returns the base URL. Each connection is closed after `max_bytes` bytes
+    /// of the body.
     fn serve(files: BTreeMap<String, Vec<u8>>, most: usize) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}/artifacts", listener.local_addr().unwrap());
-        // It ends with the test's process.
+        // The thread runs until the test process exits.
         std::thread::spawn(move || {
             for mut stream in listener.incoming().flatten() {
                 let mut path = String::new();
@@ -161,7 +167,7 @@ mod tests {
         KindlingClient::new("https://127.0.0.1:1", &ca, None).unwrap()
     }
 
-    /// Files with a signed manifest.
+    /// Returns test files with their signed manifest, and the public key.
     fn files() -> (BTreeMap<String, Vec<u8>>, String) {
         let mut files: BTreeMap<String, Vec<u8>> = ARTIFACTS
             .iter()

@@ -1,4 +1,4 @@
-//! The machine as its kernel shows it.
+//! Discovers the machine's hardware through `/sys`, `/proc` and `/dev`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,14 +7,15 @@ use kindling_client::metal::{Devices, Disk, DiskIds, Facts, Interface};
 
 use crate::disk;
 
-/// A sector, as the kernel counts sizes.
+/// The unit in which sysfs reports disk sizes, regardless of the disk's sector size.
 const SECTOR: u64 = 512;
-/// Header of the page with a SCSI or SATA disk's serial number (SPC-4 section 7.8.14).
+/// Header size of the VPD page that holds a SCSI or SATA disk's serial number (SPC-4 section 7.8.14).
 const PAGE_HEADER: usize = 4;
-/// Kindling keeps the last so many characters of an identifier.
+/// Kindling stores only this many trailing characters of an identifier, so serial numbers are truncated in
+/// the same way here.
 const MAX_ID: usize = 100;
 
-/// Where the kernel shows it.
+/// The paths of the kernel's file systems. Tests point them at a temporary directory.
 #[derive(Debug)]
 pub(crate) struct Host {
     sys: PathBuf,
@@ -22,15 +23,16 @@ pub(crate) struct Host {
     dev: PathBuf,
 }
 
-/// A disk with its device.
+/// A disk of this machine: its inventory entry and its device file.
 #[derive(Clone, Debug)]
 pub(crate) struct Found {
     pub(crate) disk: Disk,
     pub(crate) device: PathBuf,
-    /// A BIOS reads only 512-byte sectors.
+    /// False for disks with 4 KiB sectors, because a BIOS reads only 512-byte sectors.
     pub(crate) is_bios_bootable: bool,
 }
 
+/// Reads a sysfs attribute without its padding. Returns an empty string if the file is unreadable.
 fn word(path: &Path) -> String {
     fs::read_to_string(path)
         .unwrap_or_default()
@@ -39,14 +41,15 @@ fn word(path: &Path) -> String {
         .to_owned()
 }
 
-/// From wherever the disk's kind has it.
+/// Reads the serial number of the disk whose sysfs directory is `dir`. Its location depends on the type of
+/// disk.
 fn serial(folder: &Path) -> String {
     let page = || {
         let page = fs::read(folder.join("device/vpd_pg80")).unwrap_or_default();
         let text = page.get(PAGE_HEADER..).unwrap_or_default();
         String::from_utf8_lossy(text).trim_matches(['\0', ' ']).to_owned()
     };
-    // virtio; NVMe and MMC; SCSI and SATA; the world-wide name of those that have no number.
+    // In order: virtio; NVMe and MMC; SCSI and SATA; and the WWID for disks without a serial number.
     let all = [
         word(&folder.join("serial")),
         word(&folder.join("device/serial")),
@@ -70,7 +73,8 @@ impl Host {
         }
     }
 
-    /// The disks that are part of the machine: none that is removable, none that is made of others.
+    /// Lists the machine's fixed physical disks, without removable media and virtual devices such as RAID
+    /// arrays.
     pub(crate) fn disks(&self) -> Vec<Found> {
         let Ok(entries) = fs::read_dir(self.sys.join("block")) else {
             return vec![];
@@ -80,7 +84,8 @@ impl Host {
             .collect();
         names.sort();
         let mut disks: Vec<Found> = names.iter().filter_map(|name| self.disk(name)).collect();
-        // The namespaces of an NVMe drive share its serial number, and some disks have none.
+        // The namespaces of an NVMe drive share its serial number, and some disks have none. Identify such
+        // disks by their WWID, or failing that, by their bus path.
         for fallback in [Self::wwid, Self::bus_path] {
             let serials: Vec<String> = disks.iter().map(|found| found.disk.serial.clone()).collect();
             for Found { disk, .. } in &mut disks {
@@ -104,11 +109,11 @@ impl Host {
         disks
     }
 
-    /// The further identifiers of these disks, and the network interfaces.
+    /// Returns the WWIDs and bus paths of `disks`, and the physical network interfaces.
     pub(crate) fn devices(&self, disks: &[Disk]) -> Devices {
         let ids = disks.iter().map(|disk| DiskIds {
             name: disk.name.clone(),
-            // SATA disks pad theirs with spaces.
+            // SATA disks pad their WWID with spaces.
             wwid: self
                 .wwid(&disk.name)
                 .map(|id| id.split_whitespace().collect::<Vec<_>>().join("_")),
@@ -139,8 +144,9 @@ impl Host {
         files.into_iter().find(|wwid| !wwid.is_empty())
     }
 
-    /// Where the disk is plugged in: its controller's PCI address, then its ATA port, SCSI address or NVMe namespace.
-    /// The numbers that the kernel gives to hosts and devices may differ between boots, and are left out.
+    /// Returns the disk's bus path: its controller's PCI address, followed by its ATA port, SCSI address or
+    /// NVMe namespace. The kernel's host and device numbers are omitted, because they can change between
+    /// boots.
     fn bus_path(&self, name: &str) -> Option<String> {
         let folder = self.sys.join("block").join(name);
         let device = folder.join("device").canonicalize().ok()?;
@@ -177,14 +183,15 @@ impl Host {
         let folder = self.sys.join("block").join(name);
         let sectors: u64 = word(&folder.join("size")).parse().ok()?;
         let part = folder.join("device").exists() && word(&folder.join("removable")) != "1";
-        // Flash cards show their boot areas as disks, too, and dual-port NVMe drives their paths.
+        // The kernel also lists the boot areas of flash cards and the individual paths of dual-port NVMe
+        // drives as disks.
         if !part || sectors == 0 || name.contains("boot") || word(&folder.join("hidden")) == "1" {
             return None;
         }
         let device = self.dev.join(name);
         let mounts = fs::read_to_string(self.proc.join("mounts")).unwrap_or_default();
         let is_medium = |line: &str| line.starts_with(&format!("/dev/{name} ")) && line.contains(" iso9660 ");
-        // Some USB sticks claim not to be removable.
+        // Exclude the installation medium explicitly, because some USB sticks claim not to be removable.
         if mounts.lines().any(is_medium) {
             return None;
         }
@@ -195,14 +202,14 @@ impl Host {
                 serial: serial(&folder),
                 model: word(&folder.join("device/model")),
                 size_bytes: sectors.saturating_mul(SECTOR),
-                // What cannot be read may hold anything.
+                // An unreadable disk may hold data, so it counts as in use.
                 in_use: !disk::is_blank(&device).unwrap_or(false),
             },
             device,
         })
     }
 
-    /// All that people need to know to approve it.
+    /// Collects the hardware inventory that an administrator sees before approving the machine.
     pub(crate) fn facts(&self) -> Facts {
         let about = |name: &str| word(&self.sys.join("class/dmi/id").join(name));
         let memory = fs::read_to_string(self.proc.join("meminfo")).unwrap_or_default();
@@ -229,7 +236,7 @@ impl Host {
 pub(crate) mod tests {
     use super::*;
 
-    /// A machine with these files.
+    /// Writes `files` under `root`, and returns a `Host` that reads them.
     pub(crate) fn machine(root: &Path, files: &[(&str, &[u8])]) -> Host {
         for (path, contents) in files {
             let path = root.join(path);
@@ -282,7 +289,7 @@ pub(crate) mod tests {
                 ("dev/nvme0n1", &[1; 4096]),
                 ("sys/block/sda/size", b"8\n"),
                 ("sys/block/sda/device/vpd_pg80", b"\0\x80\0\x06  SATA"),
-                // No device file: nobody can say what is on it.
+                // `sda` has no device file, so it is unreadable and counts as in use.
                 ("sys/block/sdb/size", b"8\n"),
                 ("sys/block/sdb/removable", b"1\n"),
                 ("sys/block/sdb/device/model", b"Stick"),

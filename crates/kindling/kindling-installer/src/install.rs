@@ -1,5 +1,5 @@
-//! An installation that Kindling has ordered. A step is reported before it begins and after it has ended, and what was not
-//! reported does not begin.
+//! Carries out an installation plan from Kindling. Each step is reported when it starts and when it ends, and
+//! it does not start until Kindling has acknowledged the first report.
 
 use std::fs;
 use std::future::Future;
@@ -17,22 +17,23 @@ use crate::system::{self, System};
 use crate::talk::patiently;
 use crate::{disk, fetch};
 
-/// What the image's DHCP client has got: the address becomes the node's own, unless the layout has another.
+/// The lease that the image's DHCP client obtained. Its address becomes the node's address, unless the layout
+/// sets a static one.
 const LEASE: &str = "/run/network";
 
-/// Who installs, where, and whom it tells.
+/// Installs or erases this machine, and reports the progress to Kindling.
 pub(crate) struct Installer<'a> {
     pub(crate) host: &'a Host,
     pub(crate) kindling: &'a KindlingClient,
-    /// `ADDRESS:PORT` of Kindling, where the machine will join.
+    /// `ADDRESS:PORT` of the Kindling server through which the installed system will join.
     pub(crate) at: &'a str,
     pub(crate) claim: Claim,
-    /// A folder in memory.
+    /// In-memory directory for the downloaded files.
     pub(crate) memory: &'a Path,
 }
 
 impl Installer<'_> {
-    /// Everything, from the signed manifest to a disk that starts.
+    /// Runs all installation steps, from verifying the manifest to making the disks bootable.
     pub(crate) async fn install(&self, order: &Order, layout: &Layout) -> Result<()> {
         self.step(Step::Verify, async {
             Ok(((), fetch::everything(self.kindling, order, self.memory).await?))
@@ -67,7 +68,7 @@ impl Installer<'_> {
             let lease = fs::read_to_string(LEASE).with_context(|| format!("cannot read `{LEASE}`"))?;
             let folder = system.configure(&lease, &format!("KINDLING={}\n", self.at))?;
             fs::write(folder.join(kindling_client::os::KEY_FILE), &order.key)?;
-            // The token comes last, into a file that only root reads.
+            // The join token is written last, to a file that only root can read.
             let made = patiently(async || self.kindling.claim_token(&self.claim).await).await?;
             write_private(&folder.join("token"), made.token.as_bytes())?;
             Ok(((), String::new()))
@@ -79,11 +80,13 @@ impl Installer<'_> {
         .await?;
         self.step(Step::Finish, async { Ok((system::release()?, String::new())) })
             .await?;
-        // Not before Kindling knows: cut off until then, the machine must be known again.
+        // Remove the secret only after Kindling has recorded the last step. If power fails before that, the
+        // machine needs the secret to authenticate again.
         storage.forget()
     }
 
-    /// Erases the disks that an earlier installation has written to. One that fails does not spare the others.
+    /// Zeroes the disks that an earlier installation has written to. If one disk fails, the others are still
+    /// erased.
     pub(crate) async fn erase(&self, serials: &[String]) -> Result<()> {
         self.step(Step::Erase, async {
             system::release()?;
@@ -106,7 +109,8 @@ impl Installer<'_> {
         .await
     }
 
-    /// Reports a step, does it, and reports what became of it.
+    /// Reports the start of a step, runs it, and reports its outcome. `work` returns a value and the step's
+    /// log text.
     async fn step<T>(&self, step: Step, work: impl Future<Output = Result<(T, String)>>) -> Result<T> {
         self.report(step, Outcome::Begun, String::new()).await?;
         match work.await {

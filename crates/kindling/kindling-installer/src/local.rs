@@ -15,9 +15,9 @@ use crate::program::{self, restart};
 use crate::storage::Storage;
 use crate::system::{self, System};
 
-/// Where the image's `/init` has mounted the ISO.
+/// Mount point of the ISO image, set up by the image's `/init`.
 const MEDIUM: &str = "/run/iso";
-/// Where the new node keeps the image's files for `hearth metal publish`.
+/// Directory in which the new node keeps the image's files for `hearth metal publish`.
 const PUBLISHABLE: &str = "usr/share/hearth/metal";
 
 #[derive(Subcommand)]
@@ -183,6 +183,7 @@ fn install(host: &Host, wanted: &Install, command_line: &str) -> Result<()> {
         fs::copy(system.files.join(name), copies.join(name))
             .with_context(|| format!("cannot copy `{name}`"))?;
     }
+    // The installed system inherits the kernel arguments, except those that are specific to booting the ISO.
     let is_own = |word: &str| {
         ["hearth.iso=", "initrd=", "BOOT_IMAGE="]
             .iter()

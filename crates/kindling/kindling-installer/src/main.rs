@@ -1,19 +1,26 @@
-//! `kindling-installer`: makes a node of a machine that started from the network, or from the ISO image.
+//! `kindling-installer` installs Hearth on a machine that has booted from the network or from the ISO image.
+//!
+//! After a network boot, the installer reads Kindling's address and CA hash from the kernel command line and
+//! registers. Kindling responds with an action: wait, boot from the local disk, erase disks, or install. An
+//! installation has these steps, and ends with a reboot:
 //!
 //! ```text
-//!   kernel command line ──> Kindling, known by its authority's hash ──hello──> wait | leave | erase | install
-//!   install: verify, disk │ partition, format, copy, configure, boot, finish ──> restart from the disk
-//!            nothing is written │ before this line
+//!   verify, disk │ partition, format, copy, configure, boot, finish
+//!    (read-only) │ (write to the disks)
 //! ```
 //!
-//! Does not know: who approves machines, what a node runs. It starts nothing of the installed system.
-//! Entry points: `main`, once the image's `/init` has a network; `install` follows Kindling's order, and `local` the
-//! command line of a first machine's console.
+//! The installer does not know who approves machines or what a node runs, and it starts no service of the
+//! installed system.
+//!
+//! Entry points: the image's `/init` runs `main` once the network is up. `install` carries out an
+//! installation plan from Kindling. `local` installs a cluster's first machine from a command typed at its
+//! console.
+//!
 //! Invariants:
-//! * Everything that is installed has been compared with the signed manifest before a disk is written to.
-//! * Kindling has been told, and has answered, before that too: an installation that is cut off begins anew, on the same
-//!   disks and on no other.
-//! * The token goes from Kindling's answer to a file of the disk that only root reads, and nowhere else.
+//! * All files are verified against the signed manifest before any disk is written to.
+//! * Kindling acknowledges the start of each step before the step runs. An interrupted installation therefore
+//!   restarts from the beginning, on the same disks and no others.
+//! * The join token is written only to a file that only root can read.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -46,11 +53,11 @@ use install::Installer;
 use program::restart;
 use settings::Settings;
 
-/// Pause between two questions whether the machine was approved.
+/// Interval between polls while Kindling is unreachable or the machine awaits approval.
 const LOOK: Duration = Duration::from_secs(2);
-/// Pause after something went wrong.
+/// Delay after a failed attempt.
 const RETRY: Duration = Duration::from_secs(30);
-/// Where files are kept until the machine starts again: memory.
+/// In-memory directory for downloaded files. Its contents are lost at reboot.
 const MEMORY: &str = "/run/hearth";
 
 #[derive(Parser)]
@@ -86,12 +93,12 @@ fn main() -> ExitCode {
     }
 }
 
-/// A secret that nobody else knows.
+/// Generates the random secret that authenticates this installer to Kindling.
 fn new_secret() -> String {
     URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>())
 }
 
-/// Says on the console what people know the machine by.
+/// Prints the machine's MAC address and fingerprint on the console, so that an administrator can identify it.
 fn introduce(claim: &Claim) {
     println!(
         "hearth: machine {}, fingerprint {}",
@@ -106,7 +113,8 @@ async fn run(command_line: &Path) -> Result<()> {
     let settings = Settings::parse(&text)?;
     let kindling = connect(&settings).await?;
     let host = Host::real();
-    // An installation that was cut off has left the secret on its disk.
+    // An interrupted installation leaves its secret on the disks. Reusing the secret keeps the approval
+    // valid.
     let mut recalled = host.disks().iter().find_map(|found| disk::recall(&found.device));
     let claim = Claim {
         machine: settings.machine.clone(),
@@ -124,7 +132,8 @@ async fn run(command_line: &Path) -> Result<()> {
     loop {
         let (words, pause) = match next(&installer).await {
             Ok(Some(words)) => {
-                // Nothing goes on, and whoever had the machine before may know that secret.
+                // There is no installation to resume. Replace a secret that came from a disk, because a
+                // previous user of the machine may know it.
                 if recalled.take().is_some() {
                     installer.claim.secret = new_secret();
                     introduce(&installer.claim);
@@ -142,7 +151,8 @@ async fn run(command_line: &Path) -> Result<()> {
     }
 }
 
-/// Asks what to do, and does it. None: the machine is to start again.
+/// Registers with Kindling and performs the action that it returns. Returns a status line for the console, or
+/// `None` if the machine must reboot.
 async fn next(installer: &Installer<'_>) -> Result<Option<String>> {
     match register(installer).await? {
         Action::Wait => Ok(Some(format!(
@@ -176,7 +186,8 @@ async fn register(installer: &Installer<'_>) -> Result<Action> {
         facts,
     };
     match installer.kindling.register(&registration).await {
-        // An older server, or more devices than it stores. Neither prevents a plain installation.
+        // The server is an older one, or the machine has more devices than it can store. Fall back to
+        // `hello`, which still allows an installation without a layout.
         Err(error)
             if matches!(
                 error.kind(),
@@ -194,7 +205,8 @@ async fn register(installer: &Installer<'_>) -> Result<Action> {
     }
 }
 
-/// A client of Kindling that trusts the authority with the right hash, and nobody else.
+/// Returns a client that trusts only the CA whose hash is on the kernel command line. Retries until it has
+/// downloaded that CA's certificate.
 async fn connect(settings: &Settings) -> Result<KindlingClient> {
     let url = format!("https://{}", settings.kindling);
     let mut said = false;

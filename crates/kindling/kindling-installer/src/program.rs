@@ -1,4 +1,4 @@
-//! Runs the programs of the installer's image.
+//! Runs external programs that the installer's image contains.
 
 use std::io::Write;
 use std::path::Path;
@@ -6,12 +6,13 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
 
-/// A path as an argument.
+/// Converts a path to a command-line argument.
 pub(crate) fn text(path: &Path) -> String {
     path.display().to_string()
 }
 
-/// Runs a program of the image with this standard input, and gives what it says.
+/// Runs a program with `input` on its standard input, and returns its standard output followed by its
+/// standard error.
 pub(crate) fn run(program: &str, arguments: &[&str], input: &str) -> Result<String> {
     let shown = || format!("`{program} {}`", arguments.join(" "));
     let mut child = Command::new(program)
@@ -22,7 +23,7 @@ pub(crate) fn run(program: &str, arguments: &[&str], input: &str) -> Result<Stri
         .spawn()
         .with_context(|| format!("cannot run {}", shown()))?;
     if let Some(mut stdin) = child.stdin.take() {
-        // Whoever reads nothing may have ended already.
+        // Ignore write errors: a program that reads no input may already have exited.
         let _ = stdin.write_all(input.as_bytes());
     }
     let output = child.wait_with_output()?;
@@ -37,7 +38,7 @@ pub(crate) fn run(program: &str, arguments: &[&str], input: &str) -> Result<Stri
     Ok(said)
 }
 
-/// Starts the machine anew.
+/// Flushes the file systems and reboots the machine.
 pub(crate) fn restart() -> Result<()> {
     run("sync", &[], "")?;
     run("reboot", &["-f"], "").map(drop)

@@ -1,16 +1,16 @@
-//! Whom to ask: Kindling has put it on the kernel's command line, through iPXE.
+//! The installer's settings, which Kindling's iPXE script puts on the kernel command line.
 
 use anyhow::{Context, Result};
 use kindling_client::metal::Mac;
 
-/// What stands there. None of it is a secret.
+/// The `hearth.*` kernel arguments. None of them is secret.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Settings {
-    /// `ADDRESS:PORT`.
+    /// `ADDRESS:PORT` of the Kindling server.
     pub(crate) kindling: String,
-    /// SHA-256 of the certificate of the cluster's authority.
+    /// SHA-256 of the cluster's CA certificate.
     pub(crate) authority: [u8; 32],
-    /// The address that this machine started with.
+    /// MAC address of the interface that this machine booted from.
     pub(crate) machine: Mac,
 }
 

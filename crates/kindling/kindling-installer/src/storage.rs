@@ -11,7 +11,7 @@ use crate::disk;
 use crate::host::{Found, Host};
 use crate::program::{run, text};
 
-/// How long the kernel may take to show new partitions.
+/// How long to wait for the device files of new partitions.
 const DEVICE_LIMIT: Duration = Duration::from_secs(20);
 const LOOK: Duration = Duration::from_millis(100);
 /// The first partition of a boot disk, for BIOS and UEFI. `hearth-replace-disk` creates the same partitions.
@@ -21,16 +21,17 @@ const ROOT_TYPE: &str = "4F68BCE3-E8CD-4DB1-96E7-FBCAF984B709";
 const DATA_TYPE: &str = "0FC63DAF-8483-4772-8E79-3D69D8477DE4";
 const RAID_TYPE: &str = "A19D880F-05FC-4D3B-A006-743F0F84911E";
 
-/// The size of the partition for the system slots, and the smallest disk that gets one.
+/// Size of the partition for the system slots. Only disks of at least `LEAST_DISK_FOR_SLOTS_MIB` get one.
 const SLOTS_MIB: u64 = 6 << 10;
 const LEAST_DISK_FOR_SLOTS_MIB: u64 = 16 << 10;
 
-/// The last partition of a single boot disk. Without it, the slots are in the root file system.
+/// The partition for the system slots, which is the last one on an unmirrored boot disk. Without it, the
+/// slots are in the root file system.
 #[derive(Debug)]
 pub(crate) struct SlotPartition {
     pub(crate) device: PathBuf,
     pub(crate) uuid: String,
-    /// What it leaves for the root file system.
+    /// The space that remains for the root file system.
     root_mib: u64,
 }
 
@@ -41,7 +42,7 @@ impl SlotPartition {
         (disk_mib >= LEAST_DISK_FOR_SLOTS_MIB).then(|| Self {
             device: partition_device(&only.device, 3),
             uuid: new_uuid(),
-            // The boot partition and the two copies of the table take 514 MiB.
+            // The boot partition and the two copies of the partition table take 514 MiB.
             root_mib: disk_mib - SLOTS_MIB - 514,
         })
     }
@@ -53,7 +54,7 @@ pub(crate) struct Volume {
     is_root: bool,
     pub(crate) disks: Vec<Found>,
     level: Option<RaidLevel>,
-    /// The file system is mounted by this, because an older installation has the same labels.
+    /// The file system is mounted by UUID, because the disks of an older installation have the same labels.
     pub(crate) uuid: String,
     raid_uuid: String,
     pub(crate) slots: Option<SlotPartition>,
@@ -100,7 +101,7 @@ impl Storage {
         std::iter::once(&self.root).chain(&self.data)
     }
 
-    /// One line for each disk.
+    /// Describes the selected disks, one on each line.
     pub(crate) fn describe(&self) -> String {
         let lines = self.volumes().flat_map(|volume| {
             volume.disks.iter().map(|Found { disk, .. }| {
@@ -114,7 +115,8 @@ impl Storage {
         lines.collect::<Vec<_>>().join("\n")
     }
 
-    /// Replaces the partition tables. The installer's `secret` stays on the disks until [`Storage::forget`].
+    /// Replaces the partition tables. Saves the installer's `secret` on each disk, where it stays until
+    /// [`Storage::forget`].
     pub(crate) fn partition(&self, secret: Option<&str>) -> Result<String> {
         let mut log = vec![];
         for volume in self.volumes() {
@@ -159,11 +161,12 @@ impl Volume {
         if self.is_root { "hearth" } else { "hearth-data" }
     }
 
-    /// The UUID of its array, if it has one.
+    /// Returns the UUID of the volume's RAID array, if it has one.
     pub(crate) fn array(&self) -> Option<&str> {
         self.level.map(|_| self.raid_uuid.as_str())
     }
 
+    /// Returns the partition of `disk` that belongs to this volume.
     fn member(&self, disk: &Path) -> PathBuf {
         partition_device(disk, if self.is_root { 2 } else { 1 })
     }
@@ -214,7 +217,7 @@ impl Volume {
             );
             std::thread::sleep(LOOK);
         }
-        // The new partition may cover an old LVM or RAID member that no partition table showed.
+        // The new partition may start at an old LVM or RAID signature that no partition table listed.
         disk::erase(&member)?;
         Ok(log)
     }
@@ -259,7 +262,7 @@ fn new_uuid() -> String {
     uuid::Uuid::from_bytes(rand::random()).to_string()
 }
 
-/// Stops the arrays that this boot has created. The installer never assembles any other.
+/// Stops the arrays that were created during this boot. The installer never assembles any others.
 pub(crate) fn stop_arrays() -> Result<()> {
     for array in ["md0", "md1"] {
         let state = fs::read_to_string(format!("/sys/block/{array}/md/array_state"));
@@ -270,6 +273,8 @@ pub(crate) fn stop_arrays() -> Result<()> {
     Ok(())
 }
 
+/// Returns the only disk with this serial number. Fails if there are none or several, so that no disk is
+/// overwritten by mistake.
 pub(crate) fn with_serial(disks: Vec<Found>, serial: &str) -> Result<Found> {
     let there: Vec<String> = disks
         .iter()
@@ -286,7 +291,7 @@ pub(crate) fn with_serial(disks: Vec<Found>, serial: &str) -> Result<Found> {
     }
 }
 
-/// `sda1`, but `nvme0n1p1`.
+/// Returns the device file of a partition, such as `sda1` or `nvme0n1p1`.
 pub(crate) fn partition_device(device: &Path, number: u32) -> PathBuf {
     let name = text(device);
     let between = if name.ends_with(|c: char| c.is_ascii_digit()) {

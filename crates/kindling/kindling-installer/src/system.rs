@@ -15,26 +15,27 @@ use crate::boot;
 use crate::program::{run, text};
 use crate::storage::{self, Storage};
 
-/// Where the new root file system is mounted.
+/// Mount point of the new root file system.
 const ROOT: &str = "/run/hearth/root";
-/// Where its slots are.
+/// Directory of the system slots in the new root file system.
 pub(crate) const SLOTS: &str = "/run/hearth/root/system";
 
 /// A system to install on formatted disks.
 pub(crate) struct System<'a> {
     pub(crate) node: &'a Name,
-    /// The interface that has the node's address.
+    /// MAC address of the interface that gets the node's IP address.
     pub(crate) machine: &'a Mac,
-    /// It must be valid: its values become shell variables.
+    /// The caller must have validated the layout, because its values are written into shell variables.
     pub(crate) layout: &'a Layout,
     pub(crate) storage: &'a Storage,
-    /// The directory with the verified kernel, initrd and system.
+    /// The directory with the verified kernel, initrd and system archive.
     pub(crate) files: &'a Path,
-    /// From [`image_id`].
+    /// The image's ID, from [`image_id`].
     pub(crate) image: String,
 }
 
-/// The name of the image in `files`, and of its slot.
+/// Returns the ID of the image in `files`, which is derived from the hash of its system archive. The ID also
+/// names the image's slot.
 pub(crate) fn image_id(files: &Path) -> Result<String> {
     let mut digest = Sha256::new();
     std::io::copy(&mut fs::File::open(files.join(SYSTEM))?, &mut digest)?;
@@ -42,7 +43,7 @@ pub(crate) fn image_id(files: &Path) -> Result<String> {
 }
 
 impl System<'_> {
-    /// Mounts the file systems and fills the first slot.
+    /// Mounts the file systems and unpacks the image into the first slot.
     pub(crate) fn unpack(&self) -> Result<String> {
         fs::create_dir_all(ROOT)?;
         run("mount", &["-t", "ext4", &self.storage.root.device(), ROOT], "")?;
@@ -55,10 +56,10 @@ impl System<'_> {
         run("env", &[&root, "hearth-os", "unpack", &self.image, &archive], "")
     }
 
-    /// Writes the settings, and returns their directory. `lease` has DHCP's variables, and `cluster` those that say how
-    /// to join or create the cluster.
+    /// Writes the node's settings and returns their directory. `lease` holds the shell variables of the DHCP
+    /// lease, and `cluster` those that say how to join or create the cluster.
     pub(crate) fn configure(&self, lease: &str, cluster: &str) -> Result<PathBuf> {
-        // The node's own layer of /etc is below this.
+        // This directory holds the node's own layer of `/etc`.
         let root = Path::new(ROOT).join("var/lib/hearth-os");
         let folder = root.join("etc/hearth");
         fs::create_dir_all(&folder)?;
@@ -75,7 +76,8 @@ impl System<'_> {
         Ok(folder)
     }
 
-    /// Installs the boot loaders, with `given` as the basis of the kernel arguments.
+    /// Installs the boot loaders. The kernel arguments are `base_args`, adjusted for the storage and the
+    /// layout.
     pub(crate) fn make_bootable(&self, given: &str, is_uefi: bool) -> Result<String> {
         let root = &self.storage.root;
         let mut arguments = vec![format!("hearth.root=UUID={}", root.uuid)];
@@ -112,6 +114,7 @@ pub(crate) fn release() -> Result<()> {
     run("sync", &[], "").map(drop)
 }
 
+/// Formats shell variable assignments, omitting variables without a value.
 fn variables<const N: usize>(all: [(&str, Option<String>); N]) -> String {
     let set = all
         .into_iter()
@@ -119,7 +122,7 @@ fn variables<const N: usize>(all: [(&str, Option<String>); N]) -> String {
     set.collect()
 }
 
-/// The variables that override the lease's.
+/// Returns the shell variables with which the layout overrides the DHCP lease.
 fn network(layout: &Layout) -> String {
     let list = |items: &[String]| (!items.is_empty()).then(|| items.join(" "));
     let dns: Vec<String> = layout.dns.iter().map(ToString::to_string).collect();
@@ -127,7 +130,7 @@ fn network(layout: &Layout) -> String {
     let mode = layout.bond_mode.unwrap_or_default();
     variables([
         ("ADDRESS", layout.address.clone()),
-        // The lease's gateway is not on the VLAN.
+        // The lease's gateway is not on the VLAN, so clear it unless the layout sets one.
         ("GATEWAY", gateway.or(layout.vlan.map(|_| String::new()))),
         ("DNS", list(&dns)),
         ("BOND", list(&layout.bond)),
@@ -136,7 +139,7 @@ fn network(layout: &Layout) -> String {
     ])
 }
 
-/// `given`, with the layout's console and NTP servers in place of its own.
+/// Returns `base_args` with its console and NTP servers replaced by those of the layout, where it sets them.
 fn kernel_arguments(given: &str, layout: &Layout) -> Vec<String> {
     let is_replaced = |word: &str| {
         (layout.console.is_some() && word.starts_with("console="))
@@ -145,7 +148,7 @@ fn kernel_arguments(given: &str, layout: &Layout) -> Vec<String> {
     let kept = given.split_whitespace().filter(|word| !is_replaced(word));
     let mut words: Vec<String> = kept.map(str::to_owned).collect();
     if let Some(console) = &layout.console {
-        // The last one becomes /dev/console.
+        // The last `console=` argument becomes `/dev/console`.
         words.push("console=tty0".to_owned());
         words.extend((console != "tty0").then(|| format!("console={console}")));
     }

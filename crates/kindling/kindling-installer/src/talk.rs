@@ -1,14 +1,13 @@
-//! Patience with Kindling: it may be down for a while, and an installation goes on then.
+//! Retries calls to Kindling, so that an installation survives a temporary outage of the server.
 
 use std::time::Duration;
 
 use hearth_service::rest::RestError;
 use hearth_types::ErrorKind;
 
-/// Pause between two attempts.
 const PAUSE: Duration = Duration::from_secs(2);
 
-/// Whether asking again is of no use.
+/// Returns whether Kindling has rejected the request, so that a retry would fail too.
 const fn is_refusal(error: &RestError) -> bool {
     matches!(
         error.kind(),
@@ -23,7 +22,7 @@ const fn is_refusal(error: &RestError) -> bool {
     )
 }
 
-/// Repeats a call until it is answered, however long that takes.
+/// Repeats `call` until it succeeds or fails permanently. There is no time limit.
 pub(crate) async fn patiently<T>(call: impl AsyncFn() -> Result<T, RestError>) -> Result<T, RestError> {
     let mut said = false;
     loop {

@@ -1,4 +1,5 @@
-//! Who may use the API, on a Chainfire in this process: `tests/permissions.txt`, join tokens, and reissued certificates.
+//! Access control tests against an in-process Chainfire: `tests/permissions.txt`, join tokens and reissued
+//! certificates.
 
 mod joins;
 
@@ -35,7 +36,7 @@ const AEGIS_KEY: [u8; 32] = [7; 32];
 const DNS_KEY: [u8; 32] = [8; 32];
 
 pub(crate) fn app(chainfire: &Chainfire, world: &TestWorld) -> App {
-    // Nothing listens there.
+    // Nothing listens on this port, so calls to Aegis fail.
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, test_env::keep_port().unwrap()));
     let config = Kindling {
         node: "node01".parse().unwrap(),

@@ -1,4 +1,4 @@
-//! The state that handlers share, and what is read from the machine records.
+//! The state that request handlers share, and the read-only operations on it.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -19,7 +19,7 @@ use crate::metal::Pace;
 use crate::record::{MachineRecord, Stage};
 use crate::store::Store;
 
-/// What the handlers work with. Clones share it.
+/// A cheaply cloneable handle to the state of the request handlers.
 #[derive(Clone)]
 pub(crate) struct App(SyncArc<Inner>);
 
@@ -28,11 +28,11 @@ pub(crate) struct Inner {
     pub(crate) authorizer: Authorizer,
     pub(crate) identity: Identity,
     pub(crate) config: Kindling,
-    /// The folder of releases.
+    /// Directory of the uploaded releases.
     pub(crate) releases: PathBuf,
-    /// Where other machines reach this server.
+    /// The address at which other machines reach this server.
     pub(crate) address: SocketAddr,
-    /// How fast machines without a system may change their records.
+    /// Rate limit on record changes by installer registrations, which are unauthenticated.
     pub(crate) hellos: Pace,
     pub(crate) bmcs: crate::bmc::Bmcs,
 }
@@ -75,7 +75,7 @@ impl App {
         Self(SyncArc::new(inner))
     }
 
-    /// The certificates of the authorities that count now: PEM, and what tokens name the hash of.
+    /// Returns the currently trusted CA certificates: as PEM, and as the bytes whose hash join tokens pin.
     pub(crate) fn authorities(&self) -> Result<(String, Vec<u8>), ApiError> {
         let read = std::fs::read_to_string(&self.identity.files().ca).and_then(|pem| {
             let pinned = kindling_client::pinned(&pem).ok_or(std::io::ErrorKind::InvalidData)?;
@@ -110,7 +110,8 @@ impl App {
         })
     }
 
-    /// What the asking service seals with: it is the same service on another machine.
+    /// Returns the calling service's seal key. All replicas of a service must share one key, so a replica on
+    /// a new machine fetches it here.
     pub(crate) async fn seal_key(&self, ctx: &OpContext) -> Result<SealKey, ApiError> {
         let path = if ctx.actor().is_service("aegis") {
             &self.config.seal_key_file

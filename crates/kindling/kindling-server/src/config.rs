@@ -8,17 +8,17 @@ use hearth_service::config::{ServiceConfig, TlsConfig};
 use hearth_types::Name;
 use serde::{Deserialize, Serialize};
 
-/// The whole file.
+/// The configuration of a Kindling server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
-    /// What every server has. `address` must be set: it is how the other machines reach this one.
+    /// Settings common to all servers. `address` is required: other machines use it to reach this one.
     pub service: ServiceConfig,
     /// Certificate files.
     pub tls: TlsConfig,
-    /// Where Chainfire is.
+    /// The connection to Chainfire.
     pub chainfire_client: ClientConfig,
-    /// Kindling itself.
+    /// Settings specific to Kindling.
     pub kindling: Kindling,
 }
 
@@ -34,11 +34,11 @@ pub struct Kindling {
     pub domain: String,
     /// Aegis's public URL, the issuer of access tokens.
     pub aegis_url: String,
-    /// Aegis on this machine, which signs certificates.
+    /// URL of the Aegis on this machine, which signs certificates.
     pub sign_at: String,
     /// Aegis's encryption key, which is handed to the Aegis of each new control-plane node.
     pub seal_key_file: PathBuf,
-    /// The same for FlashDNS.
+    /// FlashDNS's encryption key, which is handed to the FlashDNS of each new control-plane node.
     pub dns_seal_key_file: PathBuf,
     /// The node's data directory. Nodes that join inherit the cluster-wide settings of the node spec there.
     #[serde(default, skip_serializing_if = "Option::is_none")]

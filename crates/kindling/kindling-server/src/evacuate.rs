@@ -1,4 +1,5 @@
-//! Moves what only a control-plane machine holds to the others before it leaves: FlareDB's replicas, and image files.
+//! Drains a control-plane machine before it is removed: waits until the other machines hold its FlareDB
+//! replicas and its image files.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -18,7 +19,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::app::App;
 
-/// How long one request waits for the data to move. Clients give up after a minute.
+/// How long one request waits for the data to move. It must be less than the clients' timeout of one minute.
 const WAIT: Duration = Duration::from_secs(40);
 const POLL: Duration = Duration::from_millis(500);
 /// Long enough for the placement drivers to elect a leader.
@@ -35,10 +36,11 @@ struct ImageReport {
     missing_images: BTreeSet<String>,
 }
 
-/// The data of one machine.
+/// The draining of one machine that is being removed.
 pub(crate) struct Evacuation {
     node: Name,
     address: IpAddr,
+    /// Addresses of the remaining control-plane machines, starting with this server's.
     others: Vec<IpAddr>,
     pd: Pd,
     identity: Identity,
@@ -69,7 +71,8 @@ impl Evacuation {
         })
     }
 
-    /// Returns once the other machines have everything. If that takes long it fails with a conflict, and the data keeps moving.
+    /// Waits until the other machines hold all of the machine's data. After `WAIT` it fails, usually with a
+    /// conflict; the data keeps moving, and the caller can repeat the request.
     pub(crate) async fn drain(&self, has_images: bool) -> Result<(), ApiError> {
         let deadline = Instant::now() + WAIT;
         self.retire_store(false, deadline).await?;
@@ -116,9 +119,11 @@ impl Evacuation {
         }
     }
 
-    /// Fails while the machine may have an image that no other has. A machine that is down has nothing to give.
+    /// Fails while the machine may hold the only copy of an image. Succeeds if the machine is down, because
+    /// nothing can be copied from it.
     async fn check_images(&self) -> Result<(), ApiError> {
         let reports = join_all(self.others.iter().map(|other| self.missing_images(*other))).await;
+        // The images that none of the responding machines has.
         let missing = reports.into_iter().flatten().reduce(|a, b| &a & &b);
         let connect = timeout(
             REPORT_TIMEOUT,
@@ -127,6 +132,7 @@ impl Evacuation {
         if missing.as_ref().is_some_and(BTreeSet::is_empty) || !matches!(connect.await, Ok(Ok(_))) {
             return Ok(());
         }
+        // Images that the departing machine lacks too are already lost, and must not block the removal.
         let Some((missing, lost_already)) = missing.zip(self.missing_images(self.address).await) else {
             let message = format!(
                 "cannot check that other nodes have the images of `{}`: PlasmaVMC does not respond",
@@ -141,6 +147,7 @@ impl Evacuation {
         }
     }
 
+    /// Returns the images that `host` lacks, or `None` if its PlasmaVMC does not respond.
     async fn missing_images(&self, host: IpAddr) -> Option<BTreeSet<String>> {
         let url = format!("https://{}", SocketAddr::new(host, self.plasmavmc_port));
         let tls = rustls::ClientConfig::clone(&self.identity.client_config());

@@ -1,4 +1,4 @@
-//! Each check that keeps a machine's record or a release from being overwritten by something stale or damaged.
+//! Tests of the checks that keep stale or corrupt data from overwriting a machine record or a release.
 
 use kindling_client::release::Release;
 use serde_json::json;

@@ -24,7 +24,7 @@ use crate::app::App;
 const DESCRIPTION: &str =
     "Adds machines to the cluster and removes them, provisions bare-metal machines, and upgrades nodes.";
 
-/// The path of one machine.
+/// Path parameters that identify a machine.
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Path)]
 pub(crate) struct NodePath {
@@ -66,15 +66,12 @@ fn api() -> Api<App> {
         .timestamp("at_s", TimeUnit::Seconds, "created_at")
 }
 
-/// All routes, and `others` beside them.
+/// Builds the router of the API, merged with `extra_routes`.
 pub(crate) fn router(app: App, requests: RequestStore, others: Router) -> Router {
     api().into_router(app, requests, others)
 }
 
-/// The OpenAPI document, as it is committed in `openapi/kindling.json`.
-///
-/// # Errors
-/// None.
+/// Returns the OpenAPI document that is committed as `openapi/kindling.json`. It never fails.
 pub fn openapi_json() -> Result<String, serde_json::Error> {
     Ok(api().into_document_text())
 }

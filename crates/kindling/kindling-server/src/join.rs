@@ -1,4 +1,4 @@
-//! Join tokens, and the machines that present them.
+//! Creates join tokens, and admits the machines that present them.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -21,12 +21,13 @@ use crate::record::{MachineRecord, Refusal, Shown, Stage, Step, VERSION, token_d
 use crate::roles::Roles;
 use crate::signing::{self, Requested};
 
-/// Lifetimes of tokens, in seconds.
+/// Allowed token lifetimes.
 const TTL_S: std::ops::RangeInclusive<u64> = 60..=7 * 24 * 3600;
 const DEFAULT_TTL_S: u64 = 3600;
-/// How much of a node's name begins the machine's name, which has a random suffix and must be a DNS label too.
+/// A machine name is the node name, cut to this length, plus a random suffix. The result must fit into a DNS
+/// label of 63 characters.
 const MACHINE_PREFIX: usize = 54;
-/// Most machines that are named by number.
+/// Highest number in a generated node name (`nodeNN`).
 const MAX_NUMBERED: u32 = 999;
 
 fn refused(refusal: Refusal) -> ApiError {
@@ -52,7 +53,8 @@ fn cluster_settings(node_dir: &Path) -> Result<ClusterSettings, ApiError> {
     let layout =
         Layout::load(node_dir).map_err(|error| ApiError::internal("reading the node spec", error))?;
     let member = layout.processes_of("chainfire").into_iter().next();
-    // Edits in the member's own file count if this process may read it.
+    // Prefer the Chainfire member's configuration file, which may have been edited. Fall back to the node
+    // spec if this process cannot read the file.
     let member = member.map(|member| {
         layout
             .config(&member)
@@ -97,7 +99,7 @@ impl App {
         .await
     }
 
-    /// The same for a caller that is already authorized. `by` is for the log.
+    /// Like [`Self::create_token`], for a caller that is already authorized. `actor_name` is only logged.
     pub(crate) async fn invite(
         &self,
         name: Option<&Name>,
@@ -110,7 +112,8 @@ impl App {
         loop {
             retry.attempt().await?;
             let machines = self.store.machines().await?;
-            // The name of a removed node carries its VMs and volumes, so it is given out only when asked for.
+            // VMs and volumes still refer to a removed node by its name, so that name is reused only if the
+            // caller requests it.
             let revoked = self.store.revoked().await?;
             let was_used = |name: &Name| {
                 revoked.iter().any(|machine| {
@@ -155,6 +158,8 @@ impl App {
         }
     }
 
+    /// Checks a token's secret and expiry, and that the creator of an unused token still has permission to
+    /// add nodes.
     fn check_token(&self, record: &MachineRecord, secret: &str) -> Result<(), ApiError> {
         record.authenticate(secret, now_s()).map_err(refused)?;
         match &record.creator {
@@ -165,7 +170,7 @@ impl App {
         }
     }
 
-    /// What a token grants. The token stays unused.
+    /// Returns the roles and certificates that a token grants, without consuming the token.
     pub(crate) async fn join_plan(&self, request: &JoinPlanRequest) -> Result<JoinPlan, ApiError> {
         let stored = self.store.machine(&request.node).await?;
         let record = stored.ok_or_else(|| refused(Refusal::Unknown))?.value;
@@ -190,7 +195,12 @@ impl App {
         })
     }
 
-    /// Admits a machine with a valid token and returns its certificates. `source` is the address that the request came from.
+    /// Admits a machine with a valid token and returns its certificates. `source` is the address that the
+    /// request came from.
+    ///
+    /// Each pass of the loop advances the stored record by one stage. The record is bound to the machine's
+    /// keys before any certificate is signed, so a token never yields certificates for two sets of keys.
+    /// After a crash, the same request continues from the stored stage.
     pub(crate) async fn join(&self, request: &JoinRequest, source: IpAddr) -> Result<JoinAnswer, ApiError> {
         let node = &request.node;
         if request.address != source {
@@ -231,14 +241,16 @@ impl App {
                     address: source,
                 }),
             };
-            // The first writer decides, and the others read again.
+            // The write is conditional on the revision that was read. If a concurrent request wins, the next
+            // pass sees its record.
             if self.store.put(node, stored.revision, &next).await? {
                 tracing::info!(%node, %source, state = ?next.state(), "machine is joining");
             }
         }
     }
 
-    /// Two machines at one address could impersonate each other.
+    /// Fails if another machine has `address`. Two machines with the same address could impersonate each
+    /// other.
     pub(crate) async fn check_address_is_free(&self, node: &Name, address: IpAddr) -> Result<(), ApiError> {
         let machines = self.store.machines().await?;
         let other = machines

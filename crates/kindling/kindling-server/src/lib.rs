@@ -1,26 +1,33 @@
-//! Kindling: lets machines into the cluster, and puts them out again.
+//! Kindling adds machines to the cluster and removes them.
 //!
-//! ```text
-//!   hearth node token create ──> /kindling/v1/machines/NODE: invited (the secret's hash, until when)
-//!   hearth join, on the machine ──token, signing requests──> admitted (these keys, this address)
-//!                                 └─ certificates, by Aegis ──> joined
-//!   hearth node remove ──> its member leaves Chainfire; /kindling/v1/refused/MACHINE
-//! ```
+//! A machine's record, `/kindling/v1/machines/NODE` in Chainfire, goes through these stages:
 //!
-//! Machines that have no system yet start from the network here, once that is turned on (`metal`): they are recorded,
-//! approved by people, installed by `kindling-installer`, and then join as above.
+//! 1. `hearth node token create` stores it as *invited*, with the hash of the token's secret and an expiry
+//!    time.
+//! 2. `hearth join` on the machine sends the token and signing requests. The record becomes *admitted*, and
+//!    is bound to the machine's public keys and address.
+//! 3. Aegis signs the certificates, and the record becomes *joined*.
+//! 4. `hearth node remove` removes the machine's Chainfire member, deletes the record, and revokes the
+//!    certificates in `/kindling/v1/refused/MACHINE`.
 //!
-//! What it deliberately does not know: how processes are configured (it reads only their identities from the role table),
-//! where guests go, how certificates are signed.
+//! If network boot is enabled (`metal`), bare-metal machines boot from Kindling and register. After an
+//! administrator approves one, `kindling-installer` installs it, and it joins as above.
 //!
-//! Entry points: [`Config`], [`run`], [`openapi_json`]; [`relay`], which stands in for Kindling on compute-only nodes.
+//! Kindling does not know how processes are configured (it reads only their identities from the role table),
+//! where VMs are placed, or how certificates are signed.
+//!
+//! Entry points: [`Config`], [`run`] and [`openapi_json`]; [`relay`], which replaces Kindling on compute-only
+//! nodes.
 //!
 //! Invariants:
-//! 1. A token is good for one set of keys: which, is decided by one transaction.
-//! 2. What a machine is given depends on its record alone, never on how often it asks.
-//! 3. A machine that nobody has approved, or another one in its place, gets nothing to install and no token.
-//! 4. Every machine's Kindling or relay keeps the list of refused machines on its disk, where all of its processes read it.
-//! 5. A token fixes a machine's roles. A compute-only machine gets no identity but its node's, and never sees a user's token.
+//! 1. A token is valid for only one set of keys. A single transaction decides which set that is.
+//! 2. What a machine receives depends only on its record, so its requests can be repeated.
+//! 3. An unapproved machine, or one that impersonates an approved machine, gets no installation plan and no
+//!    token.
+//! 4. On every machine, Kindling or the relay keeps the list of revoked machines on disk, where all local
+//!    processes read it.
+//! 5. A token fixes a machine's roles. A compute-only machine gets only its node identity, and never sees a
+//!    user's token.
 
 #![expect(
     unused_qualifications,

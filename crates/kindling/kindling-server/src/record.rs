@@ -1,9 +1,10 @@
-//! What is kept of a machine, and what becomes of it when somebody shows its token. Pure.
+//! The stored record of a machine, and the state machine of joining. This module performs no I/O.
 //!
 //! ```text
-//!   invited ──the right secret, in time──> admitted(keys, address) ──certificates made──> joined
-//!      └── another token for the same node replaces it
+//!   Invited ──valid, unexpired token──> Admitted(keys, address) ──certificates issued──> Joined
 //! ```
+//!
+//! While a record is `Invited`, a new token for the same node replaces it.
 
 use std::net::IpAddr;
 
@@ -14,27 +15,28 @@ use sha2::{Digest, Sha256};
 
 use crate::roles::Roles;
 
-/// The version that is written.
+/// The format version of stored records.
 pub(crate) const VERSION: u32 = 1;
 
-/// A machine.
+/// A machine's record in Chainfire, keyed by its node name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MachineRecord {
     pub(crate) v: u32,
-    /// As it stands in its certificates; new with each token, so that a name can be used again.
+    /// The unique machine name in its certificates. Each token gets a new one, so a node name can be reused
+    /// after the old machine was revoked.
     pub(crate) machine: String,
-    /// The [`token_digest`]; none of the first machine, which needed no token.
+    /// The [`token_digest`] of the join token. `None` for the cluster's first machine, which needed no token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) secret: Option<String>,
     pub(crate) stage: Stage,
     #[serde(default, skip_serializing_if = "Roles::is_all")]
     pub(crate) roles: Roles,
-    /// Who created the token, until it is used.
+    /// The token's creator. Cleared when the token is used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) creator: Option<Box<Creator>>,
 }
 
-/// How far it is.
+/// A machine's progress in joining. `keys` is the digest of the public keys that the token is bound to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Stage {
@@ -52,27 +54,27 @@ pub(crate) enum Stage {
     },
 }
 
-/// What a machine shows.
+/// The credentials and source address of a join request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Shown<'a> {
     pub(crate) secret: &'a str,
-    /// Digest of its public keys.
+    /// Digest of the public keys in the signing requests.
     pub(crate) keys: &'a str,
     pub(crate) address: IpAddr,
 }
 
-/// What to do next.
+/// The server's next step for a join request.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// Keep this record, if the one that was looked at is still there; then look again.
+    /// Store this record unless the current one has changed, then evaluate the request again.
     Admit(MachineRecord),
-    /// Have the certificates made.
+    /// Have Aegis sign the certificates.
     Sign,
-    /// Give it these.
+    /// Return these certificates to the machine.
     Give(Vec<Certificate>),
 }
 
-/// Why a token is not taken.
+/// The reason why a join token is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Refusal {
     #[error("unknown join token: it may have been replaced by a newer one, or its node was removed")]
@@ -87,13 +89,13 @@ pub(crate) enum Refusal {
     Moved,
 }
 
-/// How a secret is kept.
+/// Returns the hexadecimal SHA-256 of a secret. Only this digest is stored.
 pub(crate) fn digest(secret: &str) -> String {
     hex::encode(Sha256::digest(secret))
 }
 
-/// How a token's secret is stored. Release 0.1.0 ignores `roles` and would grant all of them, so a token with fewer gets a
-/// digest that it does not recognize.
+/// Returns the stored form of a token's secret. Release 0.1.0 ignores `roles` and would grant all of them, so
+/// a token with fewer roles gets a digest that this older release cannot match.
 pub(crate) fn token_digest(secret: &str, roles: &Roles) -> String {
     if roles.is_all() {
         return digest(secret);
@@ -104,7 +106,8 @@ pub(crate) fn token_digest(secret: &str, roles: &Roles) -> String {
 impl MachineRecord {
     /// Checks a token's secret and, while it is unused, its expiry.
     pub(crate) fn authenticate(&self, secret: &str, now_s: u64) -> Result<(), Refusal> {
-        // Digests are compared: how long that takes says nothing about the secret.
+        // The comparison need not take constant time: it compares digests, so its timing reveals nothing
+        // about the secret.
         if self.secret != Some(token_digest(secret, &self.roles)) {
             return Err(Refusal::Unknown);
         }
@@ -114,7 +117,7 @@ impl MachineRecord {
         }
     }
 
-    /// What becomes of it when this is shown at `now_s`.
+    /// Decides the next step for a join request at time `now_s`.
     pub(crate) fn present(&self, shown: Shown<'_>, now_s: u64) -> Result<Step, Refusal> {
         self.authenticate(shown.secret, now_s)?;
         match &self.stage {
@@ -122,7 +125,8 @@ impl MachineRecord {
                 keys: shown.keys.to_owned(),
                 address: shown.address,
             }))),
-            // Whoever has the keys may ask again, however late: it learns nothing new.
+            // A machine with the same keys may repeat its request even after the token's expiry, because it
+            // gains nothing new. Other keys are refused.
             Stage::Admitted { keys, .. } | Stage::Joined { keys, .. } if keys != shown.keys => {
                 Err(Refusal::Used)
             }
@@ -134,7 +138,7 @@ impl MachineRecord {
         }
     }
 
-    /// The same machine, further on.
+    /// Returns a copy of the record at `stage`. Clears the creator, which matters only for an unused token.
     pub(crate) fn at(&self, stage: Stage) -> Self {
         Self {
             stage,
@@ -188,7 +192,7 @@ mod tests {
         assert_eq!(invited.present(shown("wrong", "k"), 1), Err(Refusal::Unknown));
         assert_eq!(invited.present(shown("right", "k"), 100), Err(Refusal::Expired));
         let Ok(Step::Admit(admitted)) = invited.present(shown("right", "k"), 99) else {
-            panic!("it is not let in");
+            panic!("the machine was not admitted");
         };
         assert_eq!(admitted.present(shown("right", "k"), 1000), Ok(Step::Sign));
         let certificates = vec![Certificate {

@@ -1,5 +1,8 @@
-//! Keeps the list of refused machines on this machine's disk, where every process reads it
-//! ([`hearth_service::machines`]). The list only grows: what a restore of Chainfire has lost is written back from the disk.
+//! Mirrors the list of revoked machines from Chainfire to a file, where every process of this machine reads
+//! it ([`hearth_service::machines`]).
+//!
+//! The list only grows. If a restore of Chainfire loses a revocation, it is written back from the file, so
+//! that a removed machine never regains access.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -16,7 +19,6 @@ use hearth_service::tasks::chain;
 use crate::roster;
 use crate::store::{MACHINES, REFUSED, Store};
 
-/// Pause after a failure.
 const RETRY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, thiserror::Error)]
@@ -29,7 +31,7 @@ enum SyncError {
     File(#[from] io::Error),
 }
 
-/// Never ends. The server is ready once the list is on the disk.
+/// Keeps the files in sync until the task is cancelled. Marks the server as ready once the list is on disk.
 pub(crate) async fn run(store: Store, file: PathBuf, roster: PathBuf, health: Health) {
     loop {
         let Err(error) = follow(&store, &file, &roster, &health).await;
@@ -38,7 +40,8 @@ pub(crate) async fn run(store: Store, file: PathBuf, roster: PathBuf, health: He
     }
 }
 
-/// Brings disk and store into agreement at every change. The watches start before the first read, so none is missed.
+/// Reconciles the files and Chainfire after every change. The watches start before the first read, so no
+/// change is missed.
 async fn follow(store: &Store, file: &Path, roster: &Path, health: &Health) -> Result<Infallible, SyncError> {
     let mut refusals = store.client().list_watch(REFUSED);
     let mut machines = store.client().list_watch(MACHINES);
@@ -68,7 +71,7 @@ async fn changed(watch: &mut ListWatch) -> Result<(), chainfire_client::Error> {
     Ok(())
 }
 
-/// Adds machines to the file, and returns all that it holds.
+/// Adds machines to the file, and returns the complete list.
 pub(crate) fn extend(
     file: &Path,
     machines: impl IntoIterator<Item = String>,
@@ -76,7 +79,7 @@ pub(crate) fn extend(
     let mut all = read_lines(file)?;
     let before = all.len();
     all.extend(machines);
-    // Written only when it differs: every process looks at its time.
+    // Write only if the list has changed, because every process watches the file's modification time.
     if all.len() > before {
         write_lines(file, &all)?;
         tracing::info!(machines = all.len(), "the list of revoked machines has changed");
@@ -84,7 +87,7 @@ pub(crate) fn extend(
     Ok(all)
 }
 
-/// A missing file has no lines.
+/// Reads the machine names in `file`. A missing file counts as empty.
 pub(crate) fn read_lines(file: &Path) -> io::Result<BTreeSet<String>> {
     match std::fs::read_to_string(file) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(BTreeSet::new()),

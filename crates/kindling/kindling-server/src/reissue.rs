@@ -1,8 +1,12 @@
-//! Certificates for machines that were off until theirs expired, and for compute-only machines that have a new address.
+//! Reissues certificates to machines that were off until theirs expired, and to compute-only machines with a
+//! new address.
 //!
-//! An expired certificate counts only together with its key, from the recorded address of a machine that is still a member.
-//! A replay of that yields a certificate for a key that the sender lacks. A change of address must not be replayable, so it
-//! requires the certificate in the TLS handshake, where the client signs the server's nonce.
+//! An expired certificate is accepted only with a signing request for the same key, and only from the
+//! recorded address of a machine that is still a member. Replaying such a request is harmless: it yields a
+//! certificate for a key that the attacker does not have.
+//!
+//! A change of address must not be replayable. It therefore also requires the certificate in the TLS
+//! handshake, where the client signs the server's nonce.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -53,6 +57,7 @@ pub(crate) async fn reissue_certificate(
 }
 
 impl App {
+    /// Returns whether `certificate` was issued by the cluster's CA and is valid at `time`.
     fn is_valid_at(&self, certificate: &CertificateDer<'_>, time: UnixTime) -> bool {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let verifier = roots(&self.identity.files().ca).ok().and_then(|roots| {
@@ -93,6 +98,7 @@ impl App {
                     refused("it is not this machine's node certificate")
                 .hint("a control-plane node signs its own; copy pki/ca.key from another one if it is missing")
                 })?;
+        // Only a compute-only machine with a currently valid certificate may change its address.
         if record.address() != Some(source) {
             let may_move = !record.roles.has_control_plane() && self.is_valid_at(&old, UnixTime::now());
             match &mut record.stage {

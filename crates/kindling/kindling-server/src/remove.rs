@@ -1,5 +1,5 @@
-//! A machine leaves the cluster: its data moves to the others, then it loses its Chainfire member, its FlareDB store and its
-//! certificates.
+//! Removes a machine from the cluster. Its data is first moved to the other machines. Then its Chainfire
+//! member and its FlareDB store are removed, and its certificates are revoked.
 
 use std::fmt::Display;
 use std::net::{IpAddr, SocketAddr};
@@ -12,7 +12,7 @@ use iam_client::{OpContext, ResourceRef};
 use crate::app::{App, unknown_node};
 use crate::evacuate::Evacuation;
 
-/// Whether one of these URLs leads to the address.
+/// Returns whether the host of any of `urls` is `address`.
 fn leads_to(urls: &[String], address: IpAddr) -> bool {
     urls.iter()
         .filter_map(|url| url.split_once("://"))
@@ -32,7 +32,8 @@ fn member_error(node: &Name, kind: ErrorKind, cause: &dyn Display) -> ApiError {
 }
 
 impl App {
-    /// Takes a machine out, for ever. Cut off anywhere, it can be repeated.
+    /// Removes a machine permanently. The record is deleted last, in the same transaction that revokes the
+    /// certificates, so an interrupted removal can be repeated.
     pub(crate) async fn remove(&self, ctx: &OpContext, node: &Name) -> Result<(), ApiError> {
         ctx.check("vmc.node.update", &ResourceRef::Root)?;
         if *node == self.config.node {
@@ -74,6 +75,7 @@ impl App {
         }
     }
 
+    /// Returns whether a control-plane machine other than `node` exists that is not just a witness.
     async fn has_servers_besides(&self, node: &Name) -> Result<bool, ApiError> {
         let machines = self.store.machines().await?;
         let mut others = machines

@@ -1,4 +1,5 @@
-//! After `hearth cluster restore`, the recorded machines are the lost ones. They are removed and their certificates revoked.
+//! Cleanup after `hearth cluster restore`. The restored records describe the machines of the lost cluster, so
+//! those machines are removed and their certificates revoked.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -12,15 +13,18 @@ use crate::store::Store;
 
 const RETRY: Duration = Duration::from_secs(1);
 
-/// The file by which a restore says that the machines of this very cluster are lost. A marker that is left from an earlier use
-/// of the data directory must not remove the machines of the cluster that the node has joined since.
+/// Returns the path of the marker file with which a restore requests the cleanup, or `None` on a node that
+/// has joined a cluster.
+///
+/// The file is named after the restore's incarnation. A marker left over from an earlier use of the data
+/// directory must not remove the machines of the cluster that the node belongs to now.
 pub(crate) fn marker(data_dir: &Path, incarnation: Option<Incarnation>, has_joined: bool) -> Option<PathBuf> {
     // Older builds restored without an incarnation.
     let name = incarnation.map_or_else(|| RESTORED_FILE.to_owned(), |own| own.to_string());
     (!has_joined).then(|| data_dir.join(name))
 }
 
-/// Does nothing unless the [`marker`] exists. `own` is this machine's name.
+/// If the [`marker`] file exists, removes every machine except `own_machine`. Retries until it succeeds.
 pub(crate) async fn remove_lost_machines(store: &Store, marker: Option<PathBuf>, own: &str) {
     let Some(marker) = marker else { return };
     while marker.exists() {
@@ -31,13 +35,16 @@ pub(crate) async fn remove_lost_machines(store: &Store, marker: Option<PathBuf>,
     }
 }
 
+/// Removes the other machines, and then the marker. If a record changes concurrently, returns early and
+/// leaves the marker, so that the caller tries again.
 async fn remove_all(store: &Store, marker: &Path, own: &str) -> Result<(), ApiError> {
     for (node, stored) in store.machines().await? {
         if stored.value.machine != own && !store.remove(&node, &stored).await? {
             return Ok(());
         }
     }
-    // A marker that came back after a power cut would remove the machines that have joined since.
+    // The rename must be durable: a marker that reappeared after a power failure would remove the machines
+    // that have joined since.
     durable::rename(marker, &marker.with_extension("done"))
         .map_err(|error| ApiError::internal("removing the restore marker", error))
 }

@@ -1,4 +1,5 @@
-//! The roles that a token or an approval grants, and the certificates that follow from them. Pure.
+//! The roles that a token or an approval grants, and the processes that a node with those roles runs. This
+//! module performs no I/O.
 
 use std::net::Ipv4Addr;
 
@@ -7,15 +8,16 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use serde::{Deserialize, Serialize};
 
+/// The roles that "all roles" stands for. A witness is not among them.
 const ALL: [RoleSet; 2] = [RoleSet::ControlPlane, RoleSet::Compute];
 
-/// The roles of a node. All roles are stored as none, which is what records of release 0.1.0 have.
+/// The roles of a node. An empty list means all roles, which is compatible with the records of release 0.1.0.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub(crate) struct Roles(Vec<RoleSet>);
 
 impl Roles {
-    /// No names mean all roles.
+    /// Parses role names. An empty list means all roles.
     pub(crate) fn parse(names: &[String]) -> Result<Self, ApiError> {
         let parse = |name: &String| {
             ALL.into_iter()
@@ -39,6 +41,7 @@ impl Roles {
         Ok(Self::of(&sets))
     }
 
+    /// Normalizes `sets`: orders and deduplicates them, and represents all roles as the empty list.
     pub(crate) fn of(sets: &[RoleSet]) -> Self {
         let chosen: Vec<_> = ALL
             .into_iter()
@@ -60,7 +63,7 @@ impl Roles {
         if self.is_all() { &ALL } else { &self.0 }
     }
 
-    /// Also true of a witness, which runs a part of the control plane.
+    /// Returns whether the node runs the control plane. This includes a witness, which runs a part of it.
     pub(crate) fn has_control_plane(&self) -> bool {
         self.sets().iter().any(|set| set.is_voter())
     }
@@ -76,7 +79,7 @@ impl Roles {
     /// The rows of the role table that a joined node with these roles runs.
     pub(crate) fn processes(&self, node: &Name) -> Vec<&'static Role> {
         let spec = NodeSpec {
-            // Only its presence selects rows.
+            // The role table checks only whether there is an address, so any value will do.
             address: Some(Ipv4Addr::UNSPECIFIED.into()),
             joined: true,
             roles: self.sets().to_vec(),
@@ -113,7 +116,7 @@ mod tests {
         }
     }
 
-    /// Stored records hash the keys in this order.
+    /// The order must not change, because stored records hash the public keys in this order.
     #[test]
     fn the_table_begins_with_the_processes_of_the_first_release() {
         let node: Name = "node02".parse().unwrap();

@@ -1,8 +1,11 @@
-//! Puts back what a restore of Chainfire has taken from the records of machines.
+//! Repairs the machine records after Chainfire was restored from an older backup.
 //!
-//! Every server keeps the admitted machines in a file, as it does the refused ones. A machine's name is unique and a refusal is
-//! final, so whatever is on disk and missing from Chainfire was lost. Without this a removed machine would be let in again, a used
-//! token would work again, and a new machine would get the node name of one that is switched off.
+//! Every server keeps the admitted machines in a file (the roster), as it does the revoked machines. Machine
+//! names are unique and revocations are permanent, so an entry that is on disk but not in Chainfire must have
+//! been lost in a restore.
+//!
+//! Without this repair, a removed machine would be accepted again, a used token would work again, and a new
+//! machine could get the node name of one that is switched off.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -37,6 +40,8 @@ enum Repair {
     Readmit(Name, MachineRecord),
 }
 
+/// Compares Chainfire's records with the roster. Revoked machines are removed. A machine in the roster is
+/// readmitted if it is not revoked and its node name is free or has only an unused token.
 fn repairs(stored: &Machines, remembered: &Machines, refused: &BTreeSet<String>) -> Vec<Repair> {
     let removed = stored
         .iter()
@@ -63,7 +68,8 @@ fn read(file: &Path) -> Result<Machines, ApiError> {
     Ok(roster.machines)
 }
 
-/// Repairs the records from the file, then brings the file up to date. False: records were changed, call it again.
+/// Repairs Chainfire's records from the file, or, if they need no repair, updates the file. Returns `false`
+/// after repairs; the caller must then call it again.
 pub(crate) async fn sync(store: &Store, file: &Path, refused: &BTreeSet<String>) -> Result<bool, ApiError> {
     let kept = store.machines().await?;
     let records = kept.iter().map(|(node, kept)| (node.clone(), kept.value.clone()));
@@ -86,6 +92,8 @@ pub(crate) async fn sync(store: &Store, file: &Path, refused: &BTreeSet<String>)
         }
     }
     machines.retain(|_, record| record.address().is_some());
+    // Update the file only when no repair is pending, so that it never loses a machine that is still missing
+    // from Chainfire.
     if repairs.is_empty() && machines != remembered {
         let doing = "writing the list of admitted machines";
         let bytes = crate::store::json(&Roster { v: VERSION, machines })?;

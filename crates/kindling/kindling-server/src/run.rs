@@ -1,4 +1,4 @@
-//! From a configuration to a running server.
+//! Starts a Kindling server from its configuration.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -26,22 +26,22 @@ use crate::refused;
 use crate::roles::Roles;
 use crate::store::{REQUESTS, Store};
 
-/// Pause between attempts at entering this machine.
+/// Delay between attempts to write this machine's own record.
 const RETRY: Duration = Duration::from_secs(1);
 
 /// Why the server could not start.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
-    /// The port is taken.
+    /// A listen address cannot be bound.
     #[error(transparent)]
     Bind(#[from] BindError),
     /// The certificate cannot be used.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// Chainfire's addresses cannot be used.
+    /// The Chainfire endpoints are invalid.
     #[error("invalid Chainfire endpoints in the configuration")]
     Chainfire(#[from] chainfire_client::Error),
-    /// Rights cannot be checked.
+    /// The authorizer failed to start.
     #[error("cannot start the authorizer")]
     Authorizer(#[from] StartError),
     /// The seal key is unreadable.
@@ -50,7 +50,7 @@ pub enum RunError {
     /// The node spec is unreadable.
     #[error(transparent)]
     Spec(#[from] hearth_node::NodeError),
-    /// The machine has no address, or its certificate does not name it.
+    /// The machine has no cluster address, or its certificate contains no machine name.
     #[error(
         "this node has no cluster address; Kindling runs only in multi-machine clusters, created with \
          `hearth up --address`"
@@ -58,10 +58,7 @@ pub enum RunError {
     Alone,
 }
 
-/// Serves until `tasks` stop.
-///
-/// # Errors
-/// [`RunError`] when it cannot start.
+/// Starts the server, which runs until `tasks` are stopped.
 pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
     Box::pin(async move {
         let listener = Listener::bind_with(config.kindling.listen, config.service.address).await?;
@@ -78,7 +75,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
         let rights = AuthorizerConfig::new(&config.kindling.aegis_url, &config.kindling.domain);
         let authorizer = Authorizer::start(client.clone(), rights, &tasks).await?;
         let store = Store::new(&client);
-        // Responses carry join tokens.
+        // Stored idempotency records are encrypted with this key, because responses contain join tokens.
         let sealer = Sealer::load(&config.kindling.seal_key_file).map_err(RunError::SealKey)?;
         let callers = authorizer.clone();
         let requests = RequestStore::new(&client, REQUESTS, &tasks, move |parts| {
@@ -102,7 +99,8 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
         let file = refused_file(&config.tls.ca);
         let ready = health.clone();
         let roster = config.service.data_dir.join(crate::roster::FILE);
-        // Before anybody can list them and connect to their addresses.
+        // Remove the machines of a lost cluster before serving, so that no client can list them and connect
+        // to their addresses.
         tokio::select! {
             () = crate::restored::remove_lost_machines(&store, marker, &machine) => {}
             () = tasks.stopping() => return Ok(()),
@@ -148,7 +146,9 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
     })
 }
 
-/// Writes the record of the first machine, which needed no token, and keeps the roles and address in this machine's record current.
+/// Creates this machine's record if there is none, as on the cluster's first machine, which needed no token.
+/// Otherwise updates the record's roles and address, unless it belongs to another machine. Retries until it
+/// succeeds.
 async fn register(store: &Store, node: &Name, machine: String, address: IpAddr, roles: Option<Roles>) {
     let first = MachineRecord {
         v: VERSION,

@@ -1,4 +1,5 @@
-//! Matches a machine's signing requests with the processes that its token grants. Pure.
+//! Matches a machine's signing requests with the processes that its token grants. This module performs no
+//! I/O.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::pki::requested_key;
@@ -8,7 +9,7 @@ use sha2::{Digest, Sha256};
 
 use crate::roles::Roles;
 
-/// The certificates that a machine asks for and may have.
+/// A machine's signing requests, checked against its roles.
 #[derive(Debug)]
 pub(crate) struct Requested<'a> {
     /// Each request with the identity that it gets, in the order of the role table.
@@ -17,7 +18,9 @@ pub(crate) struct Requested<'a> {
     pub(crate) keys: String,
 }
 
-/// Processes newer than release 0.1.0 are optional, because a machine with an older build does not know them.
+/// Checks that there is exactly one request for each process that `roles` grant, and none for any other
+/// process. Processes newer than release 0.1.0 are optional, because a machine with an older build does not
+/// know them.
 pub(crate) fn check<'a>(
     node: &Name,
     roles: &Roles,
@@ -74,7 +77,7 @@ mod tests {
     fn requests<'a>(processes: impl IntoIterator<Item = &'a str>) -> Vec<SigningRequest> {
         let request = |process: &str| SigningRequest {
             process: process.to_owned(),
-            // What a request claims to be is ignored.
+            // The server ignores the identity that a request claims.
             csr: signing_request("service/chainfire").unwrap().1,
         };
         processes.into_iter().map(request).collect()

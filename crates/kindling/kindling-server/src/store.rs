@@ -1,4 +1,4 @@
-//! Machines in Chainfire.
+//! Stores machine records and revocations in Chainfire.
 
 use std::collections::BTreeMap;
 
@@ -12,19 +12,19 @@ use crate::record::{MachineRecord, VERSION};
 
 pub(crate) const FORMAT: Format = Format::new("the Kindling record", VERSION);
 pub(crate) const MACHINES: &str = "/kindling/v1/machines/";
-/// Machines that were removed, by the name in their certificates.
+/// Revocations of removed machines, keyed by the machine name in their certificates.
 pub(crate) const REFUSED: &str = "/kindling/v1/refused/";
 /// Idempotency records and locks of the REST API.
 pub(crate) const REQUESTS: &str = "/kindling/v1/requests/";
 
-/// Says whose certificates are refused.
+/// The revocation of one machine's certificates.
 #[derive(Serialize, Deserialize)]
 struct RefusedRecord {
     v: u32,
     node: Name,
 }
 
-/// The records. Clones share the connections.
+/// Kindling's tables in Chainfire. Clones share the connections.
 #[derive(Clone, Debug)]
 pub(crate) struct Store {
     machines: Table<MachineRecord>,
@@ -62,7 +62,8 @@ impl Store {
         self.machines.list().await?.into_iter().map(named).collect()
     }
 
-    /// The machine names whose certificates are refused. Only keys are read, so no record's format can hide one.
+    /// Returns the names of the revoked machines. Only the keys are read, so a record in an unknown format
+    /// cannot hide a revocation.
     pub(crate) async fn revoked(&self) -> Result<Vec<String>, ApiError> {
         let listing = self.client().list(REFUSED).await.map_err(TableError::from)?;
         let keys = listing.kvs.iter().map(|kv| kv.key_text());
@@ -71,7 +72,11 @@ impl Store {
             .collect())
     }
 
-    /// Writes a record if nothing has changed since `revision` (0: there was none). False when something has.
+    /// Writes a record if its revision is still `revision` (0 if it must not exist). Returns `false` if the
+    /// write failed this check or its outcome is unknown.
+    ///
+    /// The transaction also requires that the machine is not revoked, so a writer that races with a removal
+    /// cannot recreate the record.
     pub(crate) async fn put(
         &self,
         node: &Name,
@@ -85,7 +90,8 @@ impl Store {
         self.commit(txn).await
     }
 
-    /// Forgets a machine, and refuses its certificates if it may have any. False when its record has changed.
+    /// Deletes a machine's record. If the machine was admitted and so may have certificates, the same
+    /// transaction revokes them. Returns `false` if the record has changed or the outcome is unknown.
     pub(crate) async fn remove(&self, node: &Name, stored: &Stored<MachineRecord>) -> Result<bool, ApiError> {
         let mut changes = vec![Op::delete(self.machines.key(node.as_str()))];
         if stored.value.address().is_some() {
@@ -95,7 +101,7 @@ impl Store {
         self.commit(Txn::new().when([unchanged]).then(changes)).await
     }
 
-    /// Refuses the certificates of a machine whose record may be gone.
+    /// Revokes the certificates of a machine, whether or not it still has a record.
     pub(crate) async fn refuse(&self, machine: &str) -> Result<(), ApiError> {
         let node = machine.rsplit_once('-').map_or(machine, |(node, _)| node);
         let Ok(node) = node.parse() else { return Ok(()) };
@@ -109,7 +115,8 @@ impl Store {
             .put_op(machine, &RefusedRecord { v: VERSION, node }, 0)
     }
 
-    /// False also when it cannot be known whether it was done: the caller looks again.
+    /// Commits `txn` and returns whether its conditions held. An unknown outcome also returns `false`, so the
+    /// caller must read again to learn the state.
     pub(crate) async fn commit(&self, txn: Txn) -> Result<bool, ApiError> {
         match self.client().txn(txn).await {
             Ok(outcome) => Ok(outcome.succeeded),
@@ -135,7 +142,7 @@ mod tests {
             version: 1,
             lease: 0,
         };
-        // It connects at the first call, and none is made.
+        // The client connects lazily, and this test sends no request.
         let client = Client::connect(&ClientConfig::new(["127.0.0.1:2379"]), None).unwrap();
         let error = Store::new(&client).machines.decode(&kv).unwrap_err();
         assert!(error.to_string().contains("`/k` has format version 2"), "{error}");

@@ -1,4 +1,5 @@
-//! Judges of signed zones: dnspython for every reply, delv for some, ldns-verify-zone for whole zones.
+//! Runs external validators against signed zones: dnspython and `delv` for single responses, and
+//! `ldns-verify-zone` for whole zones.
 #![allow(unreachable_pub, reason = "a module of helpers")]
 
 use std::{
@@ -12,10 +13,11 @@ use serde_json::{Value, json};
 
 use crate::common::{installed, skip};
 
-/// Debian's own interpreter: it has Debian's modules.
+/// The system interpreter, which can import the Python modules that apt installs.
 const PYTHON: &str = "/usr/bin/python3";
 
-/// Whether dnspython can verify; a visible line when not.
+/// Returns whether dnspython and its cryptography backend are installed. Prints a skip notice if they are
+/// not.
 pub fn can_verify() -> bool {
     let modules = Command::new(PYTHON)
         .args(["-c", "import dns.dnssec, cryptography"])
@@ -28,7 +30,8 @@ pub fn can_verify() -> bool {
     can
 }
 
-/// What each reply was proven to be.
+/// Sends each query (name and type) to `server` and validates the response with dnspython, using `ds` as the
+/// trust anchor. Returns the verdict of `verify.py` for each query.
 pub fn verdicts(
     server: SocketAddr,
     zone: &str,
@@ -74,7 +77,8 @@ pub fn verdicts(
     verdicts
 }
 
-/// What `delv` says of a question. (libfaketime and its allocator do not get on, so its clock is the system's.)
+/// Runs `delv` with `ds` as the trust anchor and returns its output. `delv` always uses the system clock,
+/// because its allocator is incompatible with libfaketime.
 pub fn delv(server: SocketAddr, folder: &Path, zone: &str, ds: &str, question: &[&str]) -> String {
     let anchor = folder.join("anchor");
     let [tag, algorithm, kind, digest] = ds.split(' ').collect::<Vec<_>>()[..] else {
@@ -94,7 +98,8 @@ pub fn delv(server: SocketAddr, folder: &Path, zone: &str, ds: &str, question: &
     text(&output.stdout) + &text(&output.stderr)
 }
 
-/// Lets `ldns-verify-zone` judge a zone file at a time.
+/// Verifies the zone file text `file` with `ldns-verify-zone` as of `now_s`. Succeeds with a skip notice if
+/// the tool is not installed.
 pub fn verify_zone(file: &str, folder: &Path, keys: &[String], now_s: u64) -> Result<(), String> {
     if !installed("ldns-verify-zone") {
         skip("ldns-verify-zone is not installed (apt install ldnsutils)");
@@ -116,7 +121,7 @@ pub fn verify_zone(file: &str, folder: &Path, keys: &[String], now_s: u64) -> Re
     Err(String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr))
 }
 
-/// `YYYYMMDDhhmmss` of seconds since 1970, by `date`.
+/// Formats a Unix time as `YYYYMMDDhhmmss`, using the `date` command.
 fn timestamp(now_s: u64) -> String {
     let output = Command::new("date")
         .args(["-u", "-d", &format!("@{now_s}"), "+%Y%m%d%H%M%S"])

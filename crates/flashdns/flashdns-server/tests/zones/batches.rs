@@ -40,10 +40,12 @@ impl Updater {
         }
     }
 
-    /// Adds an address made of `id` to a name; with `if_unused`, only if that does not exist.
+    /// Sends an update that adds an A record to `label`. The last two bytes of the address are `id`. With
+    /// `if_unused`, the update has the prerequisite that the name does not exist.
     pub(super) fn send(&self, server: SocketAddr, id: u16, label: &str, if_unused: bool) {
         let [high, low] = id.to_be_bytes();
         let name = self.zone.child(label).unwrap();
+        // The header (opcode 5, UPDATE) and the zone section. The prerequisite and the update follow.
         let mut message = [
             &[high, low, 5 << 3, 0, 0, 1, 0, if_unused.into(), 0, 1, 0, 0],
             self.zone.wire(),
@@ -58,7 +60,7 @@ impl Updater {
         self.socket.send_to(&message, server).unwrap();
     }
 
-    /// The code of the next response.
+    /// Waits for the next response and returns its response code.
     pub(super) fn receive(&self) -> u8 {
         let mut reply = [0; 512];
         self.socket.recv(&mut reply).unwrap();

@@ -1,4 +1,5 @@
-//! The cluster's domain as an ordinary zone: who owns a name does not limit where it can be.
+//! The built-in zones (the cluster's domain and the projects' subdomains) behave like ordinary zones: they
+//! hold names at any depth, have apex records and can be transferred.
 
 use serde_json::{Value, json};
 
@@ -27,7 +28,8 @@ async fn the_domain_holds_names_at_any_depth_and_its_own_soa() {
             204,
         )
         .await;
-    // A project that is created later does not get what the domain has below its name.
+    // A project that is created later does not take over existing records of the cluster's domain below its
+    // name.
     world.iam.project("staging").unwrap();
     world
         .set(
@@ -103,7 +105,8 @@ async fn a_project_zone_has_an_apex_and_can_be_transferred() {
         .call("p-operator", "POST /v1/keys", limited.clone(), 403)
         .await;
     let key = world.key("p-admin", limited).await;
-    // More names than one plain transaction takes, sent to the zone that the SOA names.
+    // Add more names than fit into one plain transaction. The update is addressed to the zone that the SOA
+    // names.
     let lines: String = (0..150)
         .map(|n| format!("\nupdate add h{n}.p.hearth.internal 60 A 192.0.2.1"))
         .collect();

@@ -13,7 +13,8 @@ use crate::{
     secondaries::{self, Kind, Secondary, records},
 };
 
-/// Waits less than the period of the full pass, so it is the change that must update the catalog.
+/// Waits until `catalog` lists exactly the zones in `expected`. The timeout is shorter than the interval of
+/// the periodic full pass, which proves that the change itself updated the catalog.
 fn lists(world: &World, catalog: &str, expected: &[&str]) {
     wait::until(&format!("{catalog} lists {expected:?}"), PATIENCE / 2, || {
         let all = records(world.server.dns, catalog, &[]);
@@ -26,7 +27,8 @@ fn lists(world: &World, catalog: &str, expected: &[&str]) {
     });
 }
 
-/// Makes a zone unreadable, and returns the transaction that repairs it.
+/// Corrupts the stored head of a zone so that the zone is unreadable. Returns the transaction that repairs
+/// it.
 async fn damage_head(world: &World, zone: &str) -> Txn {
     let store = &world.bed.store;
     let heads = store.list(primary::head_key("")).await.unwrap().kvs;
@@ -97,7 +99,7 @@ async fn a_catalog_lists_and_opens_only_its_own_members() {
     lists(&world, "all.invalid", &[]);
     assert_eq!(["a.test", "b.test"].map(is_open), [false, false]);
 
-    // The same through the PowerDNS API.
+    // Catalogs and their members can also be created through the PowerDNS API.
     let key = world.key("p-admin", json!({"name": "k"})).await;
     for zone in [
         json!({"name": "pdns.invalid.", "kind": "Producer", "catalog": ""}),
@@ -128,7 +130,7 @@ async fn a_catalog_lists_and_opens_only_its_own_members() {
     .await;
     lists(&world, "pdns.invalid", &["c"]);
 
-    // Secondaries would delete an unreadable zone that left the catalog.
+    // An unreadable zone must stay in the catalog, because secondaries would otherwise delete it.
     let repair = damage_head(&world, "c.test.").await;
     let member = json!({"name": "d.test", "options": {"member_of": "pdns.invalid"}});
     world.create("p-admin", member).await;
@@ -186,7 +188,7 @@ async fn the_cluster_catalog_includes_approved_zones() {
     world.server.stop().await;
 }
 
-/// Stores a zone under further names, many in one transaction.
+/// Copies the zone `original` to each of `names` by writing directly to Chainfire, 50 zones per transaction.
 async fn copy_zone(world: &World, original: &str, names: &[String]) {
     let store = &world.bed.store;
     let heads = store.list(primary::head_key("")).await.unwrap().kvs;
@@ -216,7 +218,7 @@ async fn copy_zone(world: &World, original: &str, names: &[String]) {
     }
 }
 
-/// Of this process, which holds the server and its client.
+/// Returns the CPU time of this process, which runs both the server and its client.
 fn cpu_time() -> Duration {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap();
     let fields = stat.rsplit(") ").next().unwrap().split(' ');

@@ -1,4 +1,4 @@
-//! Dry runs, and changes that expect a record set's present data.
+//! Dry runs, and conditional changes that apply only if a record set has the expected data.
 
 use serde_json::{Value, json};
 
@@ -37,7 +37,8 @@ async fn a_dry_run_has_the_outcomes_of_the_real_requests_and_no_effect() {
             assert_eq!(result["responses"][index]["status"], step.2, "{step:?}: {result}");
         }
     };
-    // Each step is tried on top of tried ones, and on top of real ones.
+    // Dry-run the remaining steps before each real step. Every step is thus tested after both simulated and
+    // real changes.
     for (index, (request, body, status)) in steps.iter().enumerate() {
         try_all("p-admin", &steps[index..]).await;
         world.call("p-admin", request, body.clone(), *status).await;

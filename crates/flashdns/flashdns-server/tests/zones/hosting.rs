@@ -43,7 +43,7 @@ async fn a_zone_holds_ordinary_records_and_its_serial_never_goes_back() {
     })
     .await;
 
-    // A change is whole or absent, and one that changes nothing leaves the serial alone.
+    // A change is atomic, and a change without effect does not increment the serial.
     world
         .set(
             "p-operator",
@@ -157,7 +157,7 @@ async fn a_name_follows_a_floating_ip() {
     world
         .call("p-operator", "POST /v1/zones/example.org/changes", follow, 200)
         .await;
-    // A VM of the same name is not it.
+    // The record must follow the floating IP, not a VM of the same name.
     world.vm("web", Some("10.77.0.5")).await;
     let store = &world.bed.store;
     let key = format!("{}p/web.ip", plasmavmc_dns::names::PREFIX);
@@ -202,7 +202,7 @@ async fn a_name_follows_its_vm_until_its_addresses_are_edited() {
             answer.answer.len() == expected
         })
         .await;
-        // Exporting and importing the zone keeps the name following.
+        // After an export and import of the zone, the record still follows the VM.
         let (_, file) = world
             .server
             .call(
@@ -265,7 +265,7 @@ async fn knot_follows_a_zone_by_its_own_key_and_notify() {
             400,
         )
         .await;
-    // Only a cluster administrator can direct messages at the nodes themselves.
+    // Only a cluster administrator may set a NOTIFY target that is an address of the nodes themselves.
     let notify = json!({"notify": [address.to_string()]});
     world
         .call("p-admin", "PATCH /v1/zones/example.org", notify.clone(), 403)
@@ -311,7 +311,7 @@ async fn knot_follows_a_zone_by_its_own_key_and_notify() {
     assert_eq!(
         knot.log().matches("AXFR, incoming").count(),
         2,
-        "the start and end of one transfer:\n{}",
+        "expected two log lines, for the start and end of one AXFR:\n{}",
         knot.log()
     );
 
@@ -337,7 +337,8 @@ async fn knot_follows_a_zone_by_its_own_key_and_notify() {
     world.server.stop().await;
 }
 
-/// Sets so many TXT records, which are together larger than a request to Chainfire may be.
+/// Sets `count` TXT records filled with `fill_char`. Together they exceed the size limit of a Chainfire
+/// request.
 async fn set_many(world: &World, count: usize, mark: char) {
     let text = mark.to_string().repeat(2_000_000 / count / 250 * 250 + 200);
     let strings = text
@@ -373,9 +374,9 @@ async fn a_large_change_is_one_step_and_survives_a_restart_without_the_store() {
     let bytes: usize = parts.iter().map(|part| part.value.len()).sum();
     assert!(
         (2_000_000..2_700_000).contains(&bytes),
-        "the first version is gone: {bytes}"
+        "only the second version should be stored: {bytes}"
     );
-    // What a writer leaves when it is killed before its commit is never served.
+    // Simulate a writer that was killed before its commit. The data that it left behind must never be served.
     let orphan = format!(
         "{}/ffffffffffff/000000",
         parts[0].key_text().rsplitn(3, '/').last().unwrap()
@@ -441,7 +442,7 @@ async fn chainfire_holds_a_million_records_and_takes_ten_thousand_at_once() {
         answer.answer.is_empty()
     })
     .await;
-    // Nested transactions, in a built-in zone.
+    // A change of this size in a built-in zone needs nested transactions.
     let records: Vec<String> = (0..3000)
         .map(|n| format!("h{n}.p.hearth.internal A 192.0.2.1"))
         .collect();

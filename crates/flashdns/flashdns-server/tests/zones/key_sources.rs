@@ -1,4 +1,5 @@
-//! A TSIG key is no wider than the credential that created it, and ends with that credential and with its owner.
+//! A TSIG key has no more permissions than the credential that created it (its source). It stops working when
+//! that credential is revoked or its owner loses access.
 
 use iam_client::{Cap, Node, Role, records::project_key};
 use serde_json::{Value, json};
@@ -73,7 +74,7 @@ async fn a_key_inherits_the_limit_of_its_source_and_ends_with_it() {
     world
         .call("nobody", "POST /v1/keys", json!({"name": "k"}), 403)
         .await;
-    // The CLI of release 2da93797 sends its session's token.
+    // The CLI of release 2da93797 creates keys with an ordinary session token, which must keep working.
     let of_session = world.key("ordinary", json!({"name": "of-session"})).await;
     assert!(world.updates(&of_session, ZONE));
     world
@@ -96,7 +97,7 @@ async fn a_key_inherits_the_limit_of_its_source_and_ends_with_it() {
     assert!(!world.updates(&writes, ZONE));
     assert_eq!(world.powerdns(&writes, "GET zones", Value::Null).await, 401);
 
-    // As an earlier release has stored it.
+    // Simulate a key from an earlier release, which stored no source. The server adds the missing source.
     let source = "/flashdns/v1/keysources/own.";
     world.bed.store.delete(source).await.unwrap();
     wait::until_async("the key has a source", crate::common::PATIENCE, async || {

@@ -1,4 +1,5 @@
-//! TSIG keys with limits, and the algorithms of older clients.
+//! TSIG keys that are limited to certain zones, names or types, and the TSIG algorithms that older clients
+//! use.
 
 use serde_json::{Value, json};
 

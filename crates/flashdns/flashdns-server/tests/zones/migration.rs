@@ -1,9 +1,13 @@
-//! A signed zone moves in from BIND while validating resolvers and a Knot secondary keep answering.
+//! Migrates a signed zone from BIND to FlashDNS while validating resolvers and a Knot secondary keep
+//! answering.
 //!
 //! ```text
-//!   BIND ──> FlashDNS (secondary, then primary)        one Unbound asks only FlashDNS, one only Knot, and one that caches asks both
+//!   BIND ──> FlashDNS (secondary, then primary)
 //!     └────────┴──> Knot
 //! ```
+//!
+//! Three Unbound resolvers validate the zone: one queries only FlashDNS, one only Knot, and one queries both
+//! and caches the responses.
 
 use std::{
     net::SocketAddr,
@@ -31,7 +35,8 @@ const FILE: &str = "$TTL 300\n@ SOA ns hostmaster 2026122501 3600 1 604800 300\n
     www TXT hello\nalias CNAME www\n*.wild A 192.0.2.2\n*.via CNAME x.wild\na.b.deep A 192.0.2.3\nplain NS ns.plain\n\
     ns.plain A 127.0.0.1\nsafe NS ns\nsafe DS 1 13 2 0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef\n";
 
-/// A name in which `#` stands for a number that differs each time, a type, the response code, and the number of answers.
+/// Probe queries as (name, type, expected response code, expected number of answers). A `#` in the name is
+/// replaced by the round number, so that the name is not cached yet.
 const QUERIES: [(&str, Rtype, u8, u8); 12] = [
     ("www", Rtype::A, 0, 1),
     ("www", Rtype::MX, 0, 0),
@@ -47,7 +52,7 @@ const QUERIES: [(&str, Rtype, u8, u8); 12] = [
     ("safe", Rtype::DS, 0, 1),
 ];
 
-/// Queries the resolvers without a pause, and panics at the first response that is wrong or not validated.
+/// Queries the resolvers continuously, and panics at the first response that is wrong or not validated.
 struct Prober {
     rounds: Arc<AtomicUsize>,
     is_over: Arc<AtomicBool>,
@@ -89,7 +94,8 @@ impl Prober {
         }
     }
 
-    /// Lets it run until the resolvers that do not cache have asked everything again.
+    /// Waits for 12 more rounds, which is long enough for the resolvers with a one-second cache to repeat
+    /// every query upstream.
     async fn watch(&self, phase: &str) {
         let wanted = self.rounds.load(Relaxed) + 12;
         while self.rounds.load(Relaxed) < wanted {
@@ -126,7 +132,7 @@ fn run(folder: &Path, command: &str) -> String {
     String::from_utf8(output.stdout).unwrap().trim().to_owned()
 }
 
-/// The zone's keys as the CLI sends them, and the DS of its KSK.
+/// Returns the zone's keys in the form that the CLI sends, and the DS record of the KSK.
 fn key_files(folder: &Path) -> (Vec<Value>, String) {
     let mut keys = Vec::new();
     let mut ds = String::new();
@@ -147,7 +153,8 @@ fn key_files(folder: &Path) -> (Vec<Value>, String) {
     (keys, ds)
 }
 
-/// Starts BIND. Without `commands` that sign the zone file, it signs with its default policy.
+/// Starts BIND after running `commands`, which sign the zone file. If there are none, BIND signs the zone
+/// with its default policy.
 async fn bind(folder: &Path, commands: &[&str]) -> Secondary {
     std::fs::write(folder.join(ZONE), FILE).unwrap();
     commands.iter().for_each(|command| drop(run(folder, command)));
@@ -185,7 +192,7 @@ fn knot(folder: &Path, address: SocketAddr, primaries: [SocketAddr; 2]) -> Secon
     Secondary::with(Kind::Knot, address, folder, config)
 }
 
-/// Waits for Knot to have the zone as it is now, and lets BIND's verifier judge that version.
+/// Waits until Knot has the current version of the zone, and checks that version with BIND's `dnssec-verify`.
 fn check_transfer(world: &World, knot: &Secondary) {
     knot.wait_for(ZONE, &world.serial(ZONE).to_string());
     let folder = world.bed.data.path();
@@ -197,6 +204,7 @@ fn check_transfer(world: &World, knot: &Secondary) {
     run(folder, &format!("dnssec-verify -z -o {ZONE} transferred"));
 }
 
+/// Migrates a zone that `commands` sign, and then switches it to each denial-of-existence mode in `denials`.
 async fn move_in(commands: &[&str], denials: &[Value]) {
     if !["unbound", "dnssec-keygen"].into_iter().all(installed) {
         return skip("unbound or dnssec-keygen is not installed (apt install unbound bind9-utils)");
@@ -297,7 +305,8 @@ async fn move_in(commands: &[&str], denials: &[Value]) {
     }
     drop(prober);
 
-    // Without a secondary zone: the same keys, imported beside the records. A second import changes nothing.
+    // Keys can also be imported into an existing primary zone, without promoting a secondary. The import is
+    // idempotent.
     world
         .call(
             "p-admin",

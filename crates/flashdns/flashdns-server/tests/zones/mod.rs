@@ -1,4 +1,5 @@
-//! Projects' primary zones: their life cycle, tenants' isolation, keys, transfers, and moving a signed zone in.
+//! Tests of projects' primary zones: life cycle, tenant isolation, TSIG keys, transfers and migration of
+//! signed zones. This file holds the shared fixture.
 
 mod batches;
 mod builtin;
@@ -36,7 +37,8 @@ struct World {
     tokens: Vec<(&'static str, String)>,
 }
 
-/// An upstream resolver that answers NXDOMAIN to everything, until it has been idle for a minute.
+/// Starts an upstream resolver that returns NXDOMAIN for every query, and returns its address. The resolver
+/// exits after a minute without queries.
 fn upstream() -> String {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     let address = socket.local_addr().unwrap().to_string();
@@ -44,7 +46,9 @@ fn upstream() -> String {
     std::thread::spawn(move || {
         let mut message = [0; 512];
         while let Ok((length, peer)) = socket.recv_from(&mut message) {
-            (message[2], message[3]) = (0x81, 0x83);
+            // Turn the query into a response: set QR, RD and RA, and the response code NXDOMAIN.
+            message[2] = 0x81;
+            message[3] = 0x83;
             socket.send_to(&message[..length], peer).unwrap();
         }
     });
@@ -96,7 +100,7 @@ impl World {
         }
     }
 
-    /// Another server of the cluster, with a data directory of its own.
+    /// Starts another server of the same cluster, with a separate data directory.
     async fn second_server(&self) -> Running {
         let mut config = self.config.clone();
         config.service.data_dir = self.bed.data.path().join("second");
@@ -107,7 +111,8 @@ impl World {
         Some(&self.tokens.iter().find(|(name, _)| *name == user).unwrap().1)
     }
 
-    /// Sends `request`, such as `GET /v1/zones`, and checks the status. A null body is none.
+    /// Sends `request`, such as `GET /v1/zones`, as `user` and asserts the status. `Value::Null` sends no
+    /// body.
     async fn call(&self, user: &str, request: &str, body: Value, status: u16) -> Value {
         let (method, path) = request.split_once(' ').unwrap();
         let body = Some(body).filter(|body| !body.is_null());
@@ -136,7 +141,8 @@ impl World {
             .await
     }
 
-    /// Creates a TSIG key, and returns it as `-y` wants it.
+    /// Creates a TSIG key and returns it as `ALGORITHM:NAME:SECRET`, the format of the `-y` option of `dig`
+    /// and `nsupdate`.
     async fn key(&self, user: &str, key: Value) -> String {
         let made = self.call(user, "POST /v1/keys", key, 201).await;
         ["algorithm", "name", "secret"]
@@ -144,11 +150,13 @@ impl World {
             .join(":")
     }
 
+    /// Runs `nsupdate` over TCP with `key`. Returns its output, which is empty on success.
     fn update(&self, key: &str, lines: &str) -> String {
         nsupdate(self.server.dns, Some(key), true, lines)
     }
 
-    /// The data of the answer to a query without RD, such as `www.example.org A`.
+    /// Sends a non-recursive query, such as `www.example.org A`, and returns the data of the answer records,
+    /// separated by commas.
     fn ask(&self, query: &str) -> String {
         let words: Vec<&str> = query.split(' ').chain(["+norecurse", "+short"]).collect();
         self.server.dig(&words).text.trim().replace('\n', ", ")
@@ -163,7 +171,8 @@ impl World {
             .unwrap()
     }
 
-    /// Publishes a running VM of the project `p`, or (without an address) stops it.
+    /// Publishes the DNS name of a running VM in project `p`. Without an address, removes the name as if the
+    /// VM had stopped.
     async fn vm(&self, name: &str, address: Option<&str>) {
         let key = format!("{}p/{name}", plasmavmc_dns::names::PREFIX);
         let vm = json!({

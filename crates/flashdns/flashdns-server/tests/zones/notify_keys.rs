@@ -1,4 +1,5 @@
-//! A zone's NOTIFY messages are signed only with the key that its options meant.
+//! A zone's NOTIFY messages are signed only with the key that was configured, not with a later key of the
+//! same name.
 
 use std::time::Duration;
 
@@ -8,7 +9,8 @@ use tokio::net::UdpSocket;
 use super::World;
 
 const ZONE: &str = "a.example";
-/// The offset of the data length in a NOTIFY: after the header, the question, and the record's name, type, class and TTL.
+/// Offset of the SOA record's RDLENGTH in a NOTIFY: after the header, the question, and the record's name,
+/// type, class and TTL.
 const SOA_LENGTH_AT: usize = 12 + (ZONE.len() + 2 + 4) + 10;
 
 /// Changes the zone, and returns whether the NOTIFY with the new serial has a TSIG record.

@@ -1,4 +1,4 @@
-//! Requests that fail exactly one check. Each stands beside a request that passes it.
+//! Requests that fail exactly one check. Each is paired with a similar request that succeeds.
 
 use std::time::Duration;
 
@@ -37,7 +37,8 @@ async fn add_secondary(world: &World, name: &str) {
     .await;
 }
 
-/// `a.example` is a primary zone of the project `p`.
+/// Checks that new zones cannot overlap secondary zones, and the reverse. Requires `a.example` to be a
+/// primary zone of project `p`.
 async fn check_placement_beside_secondaries(world: &World) {
     add_secondary(world, "copy.deep.example").await;
     for (name, status) in [
@@ -62,7 +63,8 @@ async fn check_placement_beside_secondaries(world: &World) {
     }
 }
 
-/// `copy.deep.example` is a secondary zone with the serial 7.
+/// Checks which options a promotion accepts. Requires `copy.deep.example` to be a secondary zone with serial
+/// 7.
 async fn check_promotion_options(world: &World) {
     for (options, status) in [
         (json!({"serial": 7}), 400),
@@ -76,7 +78,8 @@ async fn check_promotion_options(world: &World) {
     }
 }
 
-/// Each key may update the project `p`'s zone, and sends from 127.0.0.1.
+/// Checks that `allow_update` restricts updates by source address. Each of `keys` must be allowed to update
+/// `zone`, which belongs to project `p`. Updates are sent from 127.0.0.1.
 async fn check_update_sources(world: &World, zone: &str, keys: &[&str]) {
     let request = format!("PATCH /v1/zones/{zone}");
     for (index, (sources, response)) in [
@@ -111,7 +114,8 @@ async fn check_update_sources(world: &World, zone: &str, keys: &[&str]) {
         .await;
 }
 
-/// The cluster's administrator owns every key here, so only a key's own limit can refuse.
+/// The cluster administrator owns every key in this test, so a refusal can only come from the key's own
+/// limits.
 #[tokio::test(flavor = "multi_thread")]
 async fn each_limit_of_a_key_holds_in_the_powerdns_api() {
     let Some(world) = World::new().await else { return };
@@ -167,7 +171,7 @@ async fn each_limit_of_a_key_holds_in_the_powerdns_api() {
         assert_eq!(status(key, "PATCH zones/a.example.", &patch).await, expected);
     }
 
-    // These need a key without any limit.
+    // These requests need a key without any limit.
     let primary = serve_zones(7, 3600, &[("second.example", "")]);
     for (request, body, expected) in [
         ("GET tsigkeys", Value::Null, 200),
@@ -188,7 +192,7 @@ async fn each_limit_of_a_key_holds_in_the_powerdns_api() {
         assert_eq!(status(&unlimited, request, &body).await, expected, "{request}");
     }
 
-    // These manage a zone, which a key that is limited to zones, names or types may not.
+    // These requests manage a zone, which is forbidden for a key that is limited to zones, names or types.
     let note = json!({"kind": "X-NOTE", "metadata": ["a"]});
     for (request, body, expected) in [
         ("GET search-data?q=*", Value::Null, 200),
@@ -277,7 +281,7 @@ async fn an_update_stays_within_its_key_and_its_owners_permissions() {
             }
         }
     }
-    // A change without an effect needs its permission too.
+    // An update needs permission even if it would change nothing.
     for (key, line, response) in [
         (&viewer, "update add x.p.hearth.internal 60 TXT a", REFUSED),
         (&viewer, "update delete x.p.hearth.internal A", REFUSED),
@@ -288,7 +292,7 @@ async fn an_update_stays_within_its_key_and_its_owners_permissions() {
         assert_eq!(update(key, line), response, "{line}");
     }
 
-    // A zone's list of update keys opens it only to keys that were created for such lists.
+    // A zone's `update_keys` list grants access only to keys that were created with `listed_only`.
     let listed = world
         .key("root", json!({"name": "listed", "listed_only": true}))
         .await;
@@ -382,7 +386,7 @@ async fn transfers_and_notifies_need_the_very_key_that_the_zone_names() {
         .await;
     let namesake = world.key("p-operator", json!({"name": "listed"})).await;
     assert!(!is_transferred(&world, &namesake, "a.example"));
-    // A change of another option does not adopt the namesake.
+    // Changing an unrelated option must not grant access to the new key of the same name.
     let unrelated = json!({"allow_update": ["127.0.0.1"]});
     world
         .call("p-admin", "PATCH /v1/zones/a.example", unrelated, 200)

@@ -1,4 +1,5 @@
-//! A signed zone behind Knot and BIND under continuous updates and an algorithm rollover, and TCP queries beside transfers.
+//! Tests a signed zone with Knot and BIND secondaries during continuous updates and an algorithm rollover,
+//! and TCP queries during transfers.
 
 use std::{
     io::{Read, Write},
@@ -21,10 +22,12 @@ use crate::{
     secondaries::{self, Kind, Primary, Secondary, records},
 };
 
-/// The resolvers cache for a second, which stands for the days that the server's clock skips.
+/// Time after which the resolvers' one-second caches have expired. It stands in for the days by which the
+/// test advances the server's clock.
 const CACHE_EXPIRY: Duration = Duration::from_millis(2100);
 
-/// Validates while the secondaries catch up, and until all that was cached before has expired. Returns the number of rounds.
+/// Validates responses repeatedly until the secondaries have caught up and all earlier cache entries have
+/// expired. Returns the number of rounds.
 fn settle(world: &World, secondaries: &[Secondary], resolvers: &[Unbound]) -> usize {
     let serial = world.serial(ZONE).to_string();
     let mut rounds = 0;
@@ -54,7 +57,7 @@ fn settle(world: &World, secondaries: &[Secondary], resolvers: &[Unbound]) -> us
     rounds
 }
 
-/// A resolver behind each secondary, and one that mixes both.
+/// Starts one resolver for each secondary, and one that queries both.
 async fn resolvers(world: &World, ds: &str, secondaries: &[Secondary]) -> Vec<Unbound> {
     let addresses = Vec::from_iter(secondaries.iter().map(|secondary| secondary.address));
     let mut all = Vec::new();
@@ -90,7 +93,8 @@ async fn unbound_never_fails_under_updates_and_an_algorithm_rollover() {
         return;
     }
     let Some(world) = World::new().await else { return };
-    // The rollover ends at the present, because the resolvers' clock cannot be set.
+    // Start 15 days in the past so that the rollover ends at the current time, because the resolvers' clock
+    // cannot be set.
     let old_ds = world.signed_zone(test_env::size(100, 10_000), -15 * DAY).await;
     let secondaries = start_secondaries(&world).await;
     let updater = Updater::new(&world, ZONE).await;
@@ -124,7 +128,7 @@ async fn unbound_never_fails_under_updates_and_an_algorithm_rollover() {
     let new_ds = world.confirm_ds().await;
     trusting.extend(resolvers(&world, &new_ds, &secondaries).await);
     rounds += settle(&world, &secondaries, &trusting);
-    // The old DS expires.
+    // The old DS expires, so drop the three resolvers that trust it.
     trusting.drain(..3);
     for (days, stage) in [(-2, json!("old_signatures")), (0, Value::Null)] {
         reach(days, stage).await;
@@ -167,13 +171,13 @@ async fn unbound_never_fails_under_updates_and_an_algorithm_rollover() {
 fn send(mut stream: &TcpStream, rtype: Rtype) {
     let query = Asked::new(ZONE.parse().unwrap(), rtype).query([1, 2]);
     let mut framed = [&u16::try_from(query.len()).unwrap().to_be_bytes()[..], &query].concat();
-    // Without RD.
+    // Clear the RD flag.
     framed[4] = 0;
     stream.set_read_timeout(Some(PATIENCE)).unwrap();
     stream.write_all(&framed).unwrap();
 }
 
-/// The number of answers in the next message.
+/// Reads the next message and returns its number of answer records.
 fn receive(mut stream: &TcpStream) -> Option<usize> {
     let mut length = [0; 2];
     stream.read_exact(&mut length).ok()?;

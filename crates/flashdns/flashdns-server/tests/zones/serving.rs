@@ -105,7 +105,11 @@ async fn a_secondary_zone_is_read_and_transferred_only_as_allowed() {
             .create("root", json!({"name": name, "primaries": [primary]}))
             .await;
     }
-    wait_for_zones("by transfer", world.server.dns, &zones.map(str::to_owned));
+    wait_for_zones(
+        "after the first transfer",
+        world.server.dns,
+        &zones.map(str::to_owned),
+    );
     for path in ["records", "records/www.s.test/A", "file"] {
         let path = format!("/v1/zones/s.test/{path}");
         let get = |user| {
@@ -159,7 +163,11 @@ async fn a_secondary_zone_is_read_and_transferred_only_as_allowed() {
     world
         .create("root", json!({"name": "lab.s.test", "primaries": [primary]}))
         .await;
-    wait_for_zones("again", world.server.dns, &zones.map(str::to_owned));
+    wait_for_zones(
+        "after the zone was recreated",
+        world.server.dns,
+        &zones.map(str::to_owned),
+    );
     assert_eq!(access("lab.s.test"), [false; 3]);
     world.server.stop().await;
 }

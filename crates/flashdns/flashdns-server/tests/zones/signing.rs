@@ -1,4 +1,5 @@
-//! What secondaries get of signed zones and ALIAS records, the served chain, and exported keys.
+//! Tests of signed zones: transfers to secondaries (including ALIAS records), serving the NSEC or NSEC3
+//! chain, and key export.
 
 use std::{collections::BTreeSet, net::SocketAddr, process::Command};
 
@@ -18,7 +19,8 @@ pub(super) const DAY: i64 = 86_400;
 pub(super) const ZONE: &str = "signed.example.";
 
 impl World {
-    /// Imports and signs [`ZONE`] with so many hosts, as of `ahead_s` from now, and confirms its DS. Returns that record.
+    /// Imports and signs [`ZONE`] with `hosts` host records, and confirms its DS. Leaves the server's clock
+    /// `ahead_s` seconds ahead of real time. Returns the DS record.
     pub(super) async fn signed_zone(&self, hosts: usize, ahead_s: i64) -> String {
         self.server.clock.set_ahead(ahead_s - 2 * DAY);
         self.create("p-admin", json!({"name": ZONE, "project": "p"}))
@@ -54,7 +56,7 @@ impl World {
         .await
     }
 
-    /// Waits until `found` finds something in the zone's DNSSEC state.
+    /// Polls the zone's DNSSEC status until `extract` returns a value.
     pub(super) async fn wait_for_keys<T>(&self, found: impl Fn(&Value) -> Option<T>) -> T {
         wait::until_async("the zone's keys", PATIENCE, async || {
             let status = self.dnssec("GET", "", Value::Null, 200).await;
@@ -63,6 +65,8 @@ impl World {
         .await
     }
 
+    /// Waits for a key in the phase `ready`, confirms that the parent has published its DS, and returns the
+    /// DS record.
     pub(super) async fn confirm_ds(&self) -> String {
         let ready = |status: &Value| {
             Some(
@@ -81,7 +85,8 @@ impl World {
     }
 }
 
-/// A secondary that, like Knot and BIND, accepts only an IXFR that fits its records exactly.
+/// A simulated secondary that, like Knot and BIND, rejects an IXFR that deletes a missing record or adds an
+/// existing one.
 struct StrictSecondary {
     zone: &'static str,
     key: String,
@@ -108,7 +113,7 @@ impl StrictSecondary {
         soa.split(' ').nth(6).unwrap().to_owned()
     }
 
-    /// Applies an IXFR. Returns its size in bytes.
+    /// Requests an IXFR from `server` and applies it. Returns its size in bytes.
     fn follow(&mut self, server: SocketAddr) -> usize {
         let text = dig(
             server,
@@ -149,7 +154,7 @@ impl StrictSecondary {
             .unwrap()
     }
 
-    /// Follows a server until it has a record, and all that the server's AXFR has.
+    /// Applies IXFRs until this copy contains `record` and equals the server's AXFR.
     fn follow_until(&mut self, server: SocketAddr, record: &str) {
         wait::until(&format!("the copy has {record}"), PATIENCE, || {
             self.follow(server);
@@ -171,7 +176,7 @@ async fn any_server_sends_a_small_ixfr_of_a_signed_zone() {
     world
         .set("p-admin", ZONE, &["new.signed.example A 192.0.2.1"], 200)
         .await;
-    // It has never had the version that the secondary got.
+    // The second server starts after the change, so it has never served the version that the secondary has.
     let second = world.second_server().await;
     dig_until(second.dns, &["new.signed.example", "+norecurse"], |answer| {
         answer.answer.len() == 1
@@ -199,7 +204,7 @@ async fn any_server_sends_a_small_ixfr_of_a_signed_zone() {
     secondary.follow_until(world.server.dns, ZONE);
     assert!((10..yesterday.len() / 10).contains(&secondary.records.difference(&yesterday).count()));
 
-    // A secondary that is cut off at the end of this day serves the zone for 28 more.
+    // A secondary that loses its primary at the end of this day must have valid signatures for 28 more days.
     let file = world
         .server
         .dig(&[ZONE, "AXFR", "+onesoa", "+noall", "+answer", "+time=60"])
@@ -232,7 +237,8 @@ async fn secondaries_get_the_addresses_of_an_alias_into_another_zone() {
         ("shop.example.", "hearth.internal."),
         ("hearth.internal.", "shop.example."),
     ] {
-        // The first inputs of the built-in zones end their journal.
+        // The journal of the built-in zones is reset when their transfer inputs are first stored, so wait for
+        // that.
         if zone == "hearth.internal." {
             wait::until_async("the transfer inputs are stored", PATIENCE, async || {
                 world.bed.store.get("/flashdns/v1/transfer-inputs").await.unwrap()
@@ -277,7 +283,7 @@ async fn secondaries_get_the_addresses_of_an_alias_into_another_zone() {
         world
             .set("root", other, &[&format!("lb.{other} AAAA 2001:db8::2")], 200)
             .await;
-        // Setting the clock starts the periodic pass.
+        // Setting the clock triggers the periodic pass.
         world.server.clock.set_ahead(DAY);
         secondary.follow_until(world.server.dns, &format!("{zone} 300 in aaaa 2001:db8::2"));
     }
@@ -288,7 +294,7 @@ async fn secondaries_get_the_addresses_of_an_alias_into_another_zone() {
 async fn no_ixfr_starts_at_a_version_of_an_earlier_release() {
     let Some(world) = World::new().await else { return };
     world.signed_zone(1, 0).await;
-    // It raises the serial, and keeps the metadata.
+    // Simulate a write by an earlier release, which increments the serial and leaves the metadata unchanged.
     let stored = world
         .bed
         .store
@@ -344,7 +350,8 @@ pub(super) fn has_tools() -> bool {
     has
 }
 
-/// Checks one answer of each kind.
+/// Checks that the resolver validates one response of each kind: positive, NODATA, NXDOMAIN, wildcard and
+/// delegation.
 pub(super) fn validate(unbound: &Unbound) {
     for (label, rtype, rcode, answers) in [
         ("", Rtype::A, 0, 1),
@@ -379,7 +386,7 @@ async fn the_chain_is_served_only_on_request_and_validates() {
             .dnssec("PUT", "/denial", json!({"mode": mode, "chain": true}), 200)
             .await;
         assert_eq!(status["denial"]["chain"], true);
-        // Only an answer from the chain proves the expansion.
+        // Only a response that is built from the chain includes a proof of the wildcard expansion.
         dig_until(world.server.dns, &wildcard, |answer| !answer.authority.is_empty()).await;
         validate(&Unbound::start(world.bed.data.path(), ZONE, &ds, &[world.server.dns], 1).await);
     }

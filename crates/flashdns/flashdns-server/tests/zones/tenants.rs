@@ -6,7 +6,8 @@ use serde_json::{Value, json};
 use super::World;
 use crate::guests::{Node, guest};
 
-/// The last byte of the address that a guest of `p`, a guest of `q`, a node and a direct client get; 0: none.
+/// Resolves `name` as a guest of `p`, a guest of `q`, a node and a direct client. Returns the last byte of
+/// the address that each one gets, or 0 if it gets none.
 pub(super) fn seen(world: &World, name: &str) -> [u8; 4] {
     let node = Node::new(&world.server);
     let [p, q] = ["p", "q"].map(|project| {
@@ -31,7 +32,7 @@ async fn each_client_sees_only_the_zones_that_are_meant_for_it() {
         .set("p-admin", "corp.example", &["www.corp.example A 192.0.2.1"], 200)
         .await;
     assert_eq!(www(), [1, 0, 0, 1]);
-    // Nor does it capture what others point at.
+    // An unapproved zone must not capture ALIAS and CNAME records of other zones that point at its names.
     let pointers = [
         "alias.hearth.internal ALIAS www.corp.example.",
         "cname.hearth.internal CNAME www.corp.example.",
@@ -182,7 +183,7 @@ async fn a_zone_cannot_be_placed_over_names_of_others() {
             )
             .await;
     }
-    // The closest zone answers, and the parent has the DS.
+    // The closest enclosing zone answers, except for the DS record, which the parent serves.
     let ds = format!("1 13 2 {}", "AB".repeat(16) + " " + &"AB".repeat(16));
     let delegation = [
         "free.a.example.org NS ns.hearth.internal.",

@@ -1,11 +1,11 @@
-//! Which client may transfer which zone.
+//! Access control of zone transfers, by source address and by TSIG key.
 
 use serde_json::json;
 
 use super::World;
 use crate::common::Bed;
 
-/// Each is the project `p`'s, unless its name says otherwise.
+/// Test zones. They belong to project `p`, except for those with a `q` label and the cluster's domain.
 const ZONES: [&str; 8] = [
     "public.example",
     "listed.example",
@@ -26,7 +26,7 @@ async fn each_address_and_key_transfers_exactly_its_zones() {
         config.flashdns.transfers.allow_networks = vec![format!("{TRUSTED}/32")];
     })
     .await;
-    // The keys' owner may read every zone, so only a key's own limits refuse.
+    // The keys' owner may read every zone, so a refusal can only come from a key's own limits.
     let plain = world.key("root", json!({"name": "plain", "project": "p"})).await;
     let listed = world.key("root", json!({"name": "listed"})).await;
     for (name, project, options) in [

@@ -27,7 +27,8 @@ impl Drop for Unbound {
 }
 
 impl Unbound {
-    /// Resolves `zone` at `servers` and trusts the DS record `anchor`. All other names are refused, so no query leaves loopback.
+    /// Starts a resolver that resolves `zone` through `servers` and trusts the DS record `anchor`. It refuses
+    /// all other names, so no query leaves loopback.
     pub(super) async fn start(
         folder: &Path,
         zone: &str,
@@ -64,7 +65,8 @@ impl Unbound {
         unbound
     }
 
-    /// The response code, the number of answers, and whether the response was validated.
+    /// Sends a query. Returns the response code, the number of answers, and whether the response was
+    /// validated (the AD flag).
     pub(super) fn ask(&self, name: &str, rtype: Rtype) -> (u8, u8, bool) {
         const AUTHENTIC: u8 = 0x20;
         let mut query = Asked::new(name.parse().unwrap(), rtype).query([1, 2]);

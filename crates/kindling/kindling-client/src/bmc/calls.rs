@@ -1,4 +1,4 @@
-//! The client's calls for BMCs.
+//! Client methods for BMCs.
 
 use hearth_service::rest::RestError;
 use reqwest::Method;
@@ -11,64 +11,43 @@ use crate::metal::Mac;
 use crate::rest::KindlingClient;
 
 impl KindlingClient {
-    /// Registers a machine's BMC, after Kindling has logged in to it.
-    ///
-    /// # Errors
-    /// [`RestError`].
+    /// Registers a machine's BMC. Kindling first checks that it can log in.
     pub async fn create_bmc(&self, new: &BmcCreate) -> Result<Bmc, RestError> {
         let request = self.rest.request(Method::POST, "/v1/bmcs");
         self.rest.json(request.json(new)).await
     }
 
     /// Lists all registered BMCs.
-    ///
-    /// # Errors
-    /// [`RestError`].
     pub async fn bmcs(&self) -> Result<Vec<Bmc>, RestError> {
         let page: BmcPage = self.rest.json(self.rest.request(Method::GET, "/v1/bmcs")).await?;
         Ok(page.bmcs)
     }
 
     /// Returns a machine's BMC.
-    ///
-    /// # Errors
-    /// [`RestError`].
     pub async fn bmc(&self, machine: &Mac) -> Result<Bmc, RestError> {
         let request = self.rest.request(Method::GET, &format!("/v1/bmcs/{machine}"));
         self.rest.json(request).await
     }
 
-    /// Changes a machine's BMC, after Kindling has logged in with the new settings.
-    ///
-    /// # Errors
-    /// [`RestError`].
+    /// Changes a machine's BMC. Kindling first checks that it can log in with the new settings.
     pub async fn update_bmc(&self, machine: &Mac, update: &BmcUpdate) -> Result<Bmc, RestError> {
         let request = self.rest.request(Method::PATCH, &format!("/v1/bmcs/{machine}"));
         self.rest.json(request.json(update)).await
     }
 
     /// Deletes a machine's BMC record and its password.
-    ///
-    /// # Errors
-    /// [`RestError`].
     pub async fn delete_bmc(&self, machine: &Mac) -> Result<(), RestError> {
         let request = self.rest.request(Method::DELETE, &format!("/v1/bmcs/{machine}"));
         self.rest.body(request).await.map(drop)
     }
 
     /// Reads a machine's power state and boot override from its BMC.
-    ///
-    /// # Errors
-    /// [`RestError`].
     pub async fn power(&self, machine: &Mac) -> Result<MachinePower, RestError> {
         let path = format!("/v1/bmcs/{machine}/power");
         self.rest.json(self.rest.request(Method::GET, &path)).await
     }
 
     /// Starts a power action. The machine may reach the new state later.
-    ///
-    /// # Errors
-    /// [`RestError`].
     pub async fn set_power(
         &self,
         machine: &Mac,
@@ -82,9 +61,6 @@ impl KindlingClient {
     }
 
     /// Sets the device of a machine's next boot.
-    ///
-    /// # Errors
-    /// [`RestError`].
     pub async fn set_boot_device(
         &self,
         machine: &Mac,

@@ -117,7 +117,7 @@ pub struct Bmc {
     pub auth: BmcAuth,
     /// Manufacturer and model, as the BMC reported them at the last change. May be empty.
     pub model: String,
-    /// Serial number, likewise.
+    /// Serial number, as the BMC reported it at the last change. May be empty.
     pub serial: String,
 }
 
@@ -143,7 +143,7 @@ pub enum MachinePowerState {
     PoweringOn,
     /// Changing from on to off.
     PoweringOff,
-    /// The BMC reports no state, or another one.
+    /// The BMC reports no power state, or one that is not listed here.
     Unknown,
 }
 
@@ -214,9 +214,9 @@ pub struct MachinePowerResult {
 pub enum MachineBootDevice {
     /// The network.
     Pxe,
-    /// Its disk.
+    /// The machine's disk.
     Disk,
-    /// Its normal boot order: clears the override.
+    /// The machine's normal boot order. This clears the override.
     None,
 }
 

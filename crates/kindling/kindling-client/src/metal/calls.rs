@@ -1,4 +1,4 @@
-//! The calls about machines that have no system yet: the machines' own, and people's.
+//! Client methods for bare-metal machines: the installer's calls, followed by the administrator's.
 
 use std::time::Duration;
 
@@ -11,10 +11,10 @@ use super::{
 use crate::rest::KindlingClient;
 use crate::types::MadeToken;
 
-/// Longest that one connection may take for a file.
+/// Timeout for one download request, including its body.
 const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// A file on its way.
+/// A download in progress.
 #[derive(Debug)]
 pub struct Download {
     response: reqwest::Response,
@@ -22,10 +22,11 @@ pub struct Download {
 }
 
 impl Download {
-    /// The next piece; none at the end.
+    /// Returns the next chunk, or `None` at the end of the file.
     ///
     /// # Errors
-    /// [`RestError::Unreachable`] when the connection breaks: the rest can be asked for.
+    /// [`RestError::Unreachable`] if the connection breaks. The caller can resume with
+    /// [`KindlingClient::download`].
     pub async fn piece(&mut self) -> Result<Option<impl AsRef<[u8]>>, RestError> {
         let piece = self.response.chunk().await;
         piece.map_err(|source| self.rest.unreachable(source))
@@ -33,39 +34,38 @@ impl Download {
 }
 
 impl KindlingClient {
-    /// Says which machine this is, and asks what to do.
-    ///
-    /// # Errors
-    /// [`RestError`].
+    /// Registers this machine and returns the installer's next action.
     pub async fn hello(&self, hello: &Hello) -> Result<Instruction, RestError> {
         self.rest
             .strict_json(self.rest.request(Method::POST, "/v1/installer/hello").json(hello))
             .await
     }
 
-    /// Says how far this machine is.
+    /// Reports the progress of this machine's installation.
     ///
     /// # Errors
-    /// [`RestError`]; a refusal when it is not installed any more, or not this one.
+    /// The server refuses the report if the machine is no longer being installed, or if the secret does not
+    /// match.
     pub async fn report(&self, report: &Report) -> Result<(), RestError> {
         let request = self.rest.request(Method::POST, "/v1/installer/reports");
         self.rest.body(request.json(report)).await.map(drop)
     }
 
-    /// The token with which this machine joins. Asked again, the earlier one ends.
+    /// Returns the token with which this machine joins. Each call invalidates the previous token.
     ///
     /// # Errors
-    /// [`RestError`]; a refusal when this machine does not install.
+    /// The server refuses the request unless this machine is being installed.
     pub async fn claim_token(&self, claim: &Claim) -> Result<MadeToken, RestError> {
         self.rest
             .strict_json(self.rest.request(Method::POST, "/v1/installer/token").json(claim))
             .await
     }
 
-    /// A file at a whole URL, from byte `from` on, over plain HTTP: whoever asks compares what comes.
+    /// Starts downloading the absolute `url` at byte `offset`. The download uses plain HTTP, so the caller
+    /// must verify the content.
     ///
     /// # Errors
-    /// [`RestError`]; `Unexpected` when the file is not there, or the server does not serve parts of it.
+    /// `RestError::Unexpected` if the file does not exist, or the server does not support range requests.
     pub async fn download(&self, url: &str, from: u64) -> Result<Download, RestError> {
         let mut request = self.rest.file(url).timeout(DOWNLOAD_TIMEOUT);
         if from > 0 {
@@ -84,37 +84,25 @@ impl KindlingClient {
         })
     }
 
-    /// The machines that were seen.
-    ///
-    /// # Errors
-    /// [`RestError`].
+    /// Lists the bare-metal machines that have registered.
     pub async fn metal(&self) -> Result<MetalList, RestError> {
         self.rest.json(self.rest.request(Method::GET, "/v1/metal")).await
     }
 
-    /// One of them.
-    ///
-    /// # Errors
-    /// [`RestError`].
+    /// Returns a bare-metal machine.
     pub async fn metal_machine(&self, machine: &Mac) -> Result<MetalMachine, RestError> {
         self.rest
             .json(self.rest.request(Method::GET, &format!("/v1/metal/{machine}")))
             .await
     }
 
-    /// What it has reported after number `after`.
-    ///
-    /// # Errors
-    /// [`RestError`].
+    /// Returns a machine's progress reports whose sequence number is greater than `after`.
     pub async fn metal_log(&self, machine: &Mac, after: u64) -> Result<MetalLog, RestError> {
         let path = format!("/v1/metal/{machine}/log?after={after}");
         self.rest.json(self.rest.request(Method::GET, &path)).await
     }
 
-    /// Has it installed.
-    ///
-    /// # Errors
-    /// [`RestError`].
+    /// Approves the installation of a machine as a node with all roles.
     pub async fn approve_metal(&self, machine: &Mac, approval: &Approval) -> Result<MetalMachine, RestError> {
         let path = format!("/v1/metal/{machine}/approval");
         self.rest
@@ -122,10 +110,10 @@ impl KindlingClient {
             .await
     }
 
-    /// Approves it as a node that may be limited to some roles.
+    /// Approves the installation of a machine as a node that may be limited to some roles.
     ///
     /// # Errors
-    /// [`RestError`]; servers of the first release refuse roles.
+    /// Servers of the first release refuse a request with roles.
     pub async fn approve_machine(
         &self,
         machine: &Mac,
@@ -137,19 +125,14 @@ impl KindlingClient {
             .await
     }
 
-    /// Takes its approval back, and has its disk erased if the installation has written to it.
-    ///
-    /// # Errors
-    /// [`RestError`].
+    /// Withdraws a machine's approval. If the installation has already written to the disk, the disk is
+    /// erased.
     pub async fn wipe_metal(&self, machine: &Mac) -> Result<MetalMachine, RestError> {
         let path = format!("/v1/metal/{machine}/approval");
         self.rest.json(self.rest.request(Method::DELETE, &path)).await
     }
 
-    /// Forgets it. It is found again at its next start from the network.
-    ///
-    /// # Errors
-    /// [`RestError`].
+    /// Deletes a machine's record. The machine registers again at its next network boot.
     pub async fn forget_metal(&self, machine: &Mac) -> Result<(), RestError> {
         let path = format!("/v1/metal/{machine}");
         self.rest

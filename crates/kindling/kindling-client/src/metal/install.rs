@@ -1,6 +1,7 @@
-//! Installation with a [`Layout`]: its wire types and calls.
+//! Wire types and client methods for installations with a [`Layout`].
 //!
-//! An installer that can apply a layout registers with its [`Devices`]. Others use `hello`, and are never given one.
+//! An installer that can apply a layout registers with its [`Devices`]. Older installers call `hello` and
+//! never receive a layout.
 
 use hearth_service::rest::RestError;
 use hearth_types::Name;
@@ -12,11 +13,11 @@ use super::layout::Layout;
 use super::{ApprovalRequest, Claim, Facts, Instruction, Mac, MetalMachine, Order};
 use crate::rest::KindlingClient;
 
-/// The devices that a layout can name.
+/// The devices that a layout can refer to.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = MetalDevices)]
 pub struct Devices {
-    /// Further identifiers of the inventory's disks.
+    /// Additional identifiers of the disks in the hardware inventory.
     #[schema(max_items = 64)]
     pub disks: Vec<DiskIds>,
     /// Physical network interfaces.
@@ -48,7 +49,8 @@ pub struct Interface {
 }
 
 impl Devices {
-    /// The serial number of the only disk with this WWID or path; otherwise `id` itself.
+    /// Resolves a disk identifier to a serial number. Returns `id` unchanged unless it is the WWID or path of
+    /// exactly one disk.
     #[must_use]
     pub fn serial_of<'a>(&self, id: &'a str, facts: &'a Facts) -> &'a str {
         if facts.disks.iter().any(|disk| disk.serial == id) {
@@ -61,7 +63,7 @@ impl Devices {
             .map_or(id, |disk| disk.serial.as_str())
     }
 
-    /// A disk's WWID and path, as far as it has them.
+    /// Returns the WWID and path of the disk with this kernel name, omitting those that it lacks.
     #[must_use]
     pub fn ids_of(&self, name: &str) -> Vec<&str> {
         let found = self.disks.iter().filter(|ids| ids.name == name);
@@ -74,7 +76,10 @@ impl Devices {
 
 /// Registration by an installer that can apply a layout.
 #[derive(Clone, Serialize, Deserialize, ToSchema)]
-#[expect(missing_debug_implementations, reason = "its secret must not be logged")]
+#[expect(
+    missing_debug_implementations,
+    reason = "contains a secret that must not be logged"
+)]
 #[serde(deny_unknown_fields)]
 #[schema(as = InstallerRegistration)]
 pub struct Registration {
@@ -82,7 +87,7 @@ pub struct Registration {
     pub claim: Claim,
     /// Hardware inventory.
     pub facts: Facts,
-    /// The devices that a layout can name.
+    /// The devices that a layout can refer to.
     pub devices: Devices,
 }
 
@@ -107,7 +112,7 @@ pub enum Action {
 pub struct Installation {
     /// What to install, and on which disk.
     pub order: Order,
-    /// Further disks, and the network.
+    /// Additional disks and the network configuration.
     pub layout: Box<Layout>,
 }
 
@@ -126,7 +131,8 @@ impl From<Instruction> for Action {
 }
 
 impl Action {
-    /// The same for an installer that knows no layouts, if it needs none.
+    /// Converts the action for an installer that does not support layouts. Returns `None` if the action needs
+    /// a layout or erases several disks.
     #[must_use]
     pub fn without_layout(self) -> Option<Instruction> {
         match self {
@@ -163,7 +169,7 @@ pub struct InstallRequest {
     /// Roles of the new node, such as `["compute"]`. Default: all roles.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub roles: Vec<String>,
-    /// Further disks, and the network.
+    /// Additional disks and the network configuration.
     #[serde(default, skip_serializing_if = "Layout::is_default")]
     pub layout: Layout,
 }
@@ -194,10 +200,10 @@ pub struct MetalSetup {
 }
 
 impl KindlingClient {
-    /// Registers this machine, and asks what to do.
+    /// Registers this machine and returns the installer's next action.
     ///
     /// # Errors
-    /// [`RestError`]; older servers have only [`KindlingClient::hello`].
+    /// Older servers support only [`KindlingClient::hello`].
     pub async fn register(&self, registration: &Registration) -> Result<Action, RestError> {
         let request = self.rest.request(Method::POST, "/v1/installer/register");
         self.rest.strict_json(request.json(registration)).await
@@ -206,7 +212,7 @@ impl KindlingClient {
     /// Approves a machine with a disk and network layout.
     ///
     /// # Errors
-    /// [`RestError`]; older servers refuse a layout.
+    /// Older servers refuse a layout.
     pub async fn install_machine(
         &self,
         machine: &Mac,
@@ -218,10 +224,7 @@ impl KindlingClient {
             .await
     }
 
-    /// A machine's devices and its approved layout.
-    ///
-    /// # Errors
-    /// [`RestError`].
+    /// Returns a machine's devices and its approved layout.
     pub async fn metal_setup(&self, machine: &Mac) -> Result<MetalSetup, RestError> {
         let path = format!("/v1/metal/{machine}/setup");
         self.rest.json(self.rest.request(Method::GET, &path)).await

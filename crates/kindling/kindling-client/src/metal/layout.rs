@@ -12,11 +12,11 @@ use utoipa::ToSchema;
 
 use super::{Devices, Disk, Facts, Mac};
 
-/// Smallest disk that is installed on.
+/// Minimum size of a disk that an installation uses.
 pub const MIN_DISK_BYTES: u64 = 4 << 30;
 const MAX_DATA_DISKS: usize = 32;
 const MAX_BOND_PORTS: usize = 7;
-/// The C library's resolver reads no more.
+/// The C library's resolver uses at most three servers.
 const MAX_DNS: usize = 3;
 const MAX_NTP: usize = 8;
 const MAX_HOST_NAME: usize = 253;
@@ -30,7 +30,7 @@ pub struct Layout {
     /// Second boot disk, which mirrors the first (RAID 1): its serial number, WWID or path.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mirror: Option<String>,
-    /// Disks for the data directory. Default: it is on the boot disk.
+    /// Disks for the data directory. By default, the data directory is on the boot disk.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(max_items = 32)]
     pub data_disks: Vec<String>,
@@ -86,7 +86,7 @@ pub enum RaidLevel {
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum BondMode {
-    /// LACP, which the switch must speak too.
+    /// LACP. The switch must also be configured for it.
     #[default]
     #[serde(rename = "802.3ad")]
     Lacp,
@@ -137,7 +137,8 @@ fn require(holds: bool, message: impl Into<String>) -> Result<(), LayoutError> {
     }
 }
 
-/// A host address and its netmask.
+/// Parses `IP/PREFIX` into an address and its netmask. Returns `None` unless the address is a unicast host
+/// address. In a /31 network, both addresses are host addresses.
 fn parse_address(text: &str) -> Option<(Ipv4Addr, u32)> {
     let (address, length) = text.split_once('/')?;
     let address: Ipv4Addr = address.parse().ok()?;
@@ -165,7 +166,7 @@ fn is_console(text: &str) -> bool {
 }
 
 impl Layout {
-    /// Whether nothing is set.
+    /// Returns whether no setting differs from the default.
     #[must_use]
     pub fn is_default(&self) -> bool {
         *self == Self::default()
@@ -194,11 +195,10 @@ impl Layout {
         std::iter::once(boot.to_owned()).chain(others).collect()
     }
 
-    /// Checks what does not depend on the hardware. A layout that passes is safe to write into shell variables and kernel
-    /// arguments, except for its disks and bond ports, which [`Layout::resolve`] checks.
+    /// Checks the settings that do not depend on the hardware, and reports the first invalid one.
     ///
-    /// # Errors
-    /// The first setting that is invalid.
+    /// A layout that passes is safe to write into shell variables and kernel arguments, except for its disks
+    /// and bond ports, which [`Layout::resolve`] checks.
     pub fn validate(&self) -> Result<(), LayoutError> {
         for (count, limit, what) in [
             (self.data_disks.len(), MAX_DATA_DISKS, "data disks"),
@@ -256,11 +256,11 @@ impl Layout {
         })
     }
 
-    /// Validates the layout for a machine that boots from the disk with the serial number `boot` and the interface `machine`.
-    /// The result names disks by serial number and interfaces by MAC address.
+    /// Validates the layout for a machine whose boot disk has the serial number `boot` and whose boot
+    /// interface is `machine`. The result identifies disks by serial number and interfaces by MAC address.
     ///
     /// # Errors
-    /// An invalid setting, or a device that is missing, too small or named twice.
+    /// Fails if a setting is invalid, or a device is missing, too small or listed twice.
     pub fn resolve(
         &self,
         boot: &str,
@@ -299,10 +299,10 @@ impl Layout {
     }
 }
 
-/// The disk with this serial number, WWID or path.
+/// Returns the disk with this serial number, WWID or path.
 ///
 /// # Errors
-/// When there is none that is large enough; the message lists those that are.
+/// Fails if there is no such disk of at least [`MIN_DISK_BYTES`]. The message lists the usable disks.
 pub fn usable_disk<'a>(id: &str, facts: &'a Facts, devices: &Devices) -> Result<&'a Disk, LayoutError> {
     let usable = || {
         let disks = facts.disks.iter();
@@ -319,19 +319,19 @@ pub fn usable_disk<'a>(id: &str, facts: &'a Facts, devices: &Devices) -> Result<
     })
 }
 
-/// The MAC address of the interface with this name or MAC address.
+/// Returns the MAC address of the interface with this name or MAC address.
 ///
 /// # Errors
-/// When there is none; the message lists the interfaces.
+/// Fails if there is no such interface. The message lists the available ones.
 pub fn interface<'a>(id: &str, devices: &'a Devices) -> Result<&'a Mac, LayoutError> {
     let mac = id.parse::<Mac>().ok();
-    let mut all = devices.interfaces.iter();
-    let found = all.find(|found| found.name == id || Some(&found.mac) == mac.as_ref());
-    found.map(|found| &found.mac).ok_or_else(|| {
+    let mut interfaces = devices.interfaces.iter();
+    let matching = interfaces.find(|nic| nic.name == id || Some(&nic.mac) == mac.as_ref());
+    matching.map(|nic| &nic.mac).ok_or_else(|| {
         let available: Vec<String> = devices
             .interfaces
             .iter()
-            .map(|found| format!("{} ({})", found.name, found.mac))
+            .map(|nic| format!("{} ({})", nic.name, nic.mac))
             .collect();
         LayoutError(format!(
             "there is no interface `{id}`; available interfaces: {}",

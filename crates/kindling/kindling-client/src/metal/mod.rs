@@ -1,9 +1,9 @@
-//! Machines that have no system yet: what goes over the REST interface about them.
+//! Wire types for installing bare-metal machines.
 //!
-//! ```text
-//!   started from the network ──Hello──> Instruction: wait | leave | erase | install (an Order)
-//!   each step ──Report──>               near the end ──Claim──> a token, with which it joins
-//! ```
+//! 1. A machine boots from the network and registers with a [`Hello`]. The response is an [`Instruction`]:
+//!    wait, boot from the local disk, erase a disk, or install according to an [`Order`].
+//! 2. During an installation, the machine sends a [`Report`] for each step.
+//! 3. Near the end, it presents its [`Claim`] and receives a join token.
 
 mod calls;
 mod install;
@@ -21,18 +21,19 @@ pub use install::{
     Action, Devices, DiskIds, InstallRequest, Installation, Interface, MetalSetup, Registration,
 };
 
-/// A machine before it is a node: the MAC address that it starts from the network with, as `52-54-00-12-34-56`.
+/// The MAC address of a machine's boot interface, which identifies the machine until it is a node. The
+/// canonical form is `52-54-00-12-34-56`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Mac(String);
 
-/// A text that is no MAC address.
+/// The error for a string that is not a MAC address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid MAC address; `hearth metal list` shows the machines' addresses")]
 pub struct MacError;
 
 impl Mac {
-    /// With colons, as the kernel writes it.
+    /// Formats the address with colons, as the kernel does.
     #[must_use]
     pub fn with_colons(&self) -> String {
         self.0.replace('-', ":")
@@ -42,7 +43,7 @@ impl Mac {
 impl FromStr for Mac {
     type Err = MacError;
 
-    /// Takes hyphens, colons or neither between the digits.
+    /// Accepts hyphens, colons or no separators.
     fn from_str(text: &str) -> Result<Self, MacError> {
         let mut digits = text.trim().replace([':', '-'], "");
         digits.make_ascii_lowercase();
@@ -114,7 +115,7 @@ pub struct Disk {
 #[derive(Clone, Serialize, Deserialize, ToSchema)]
 #[expect(
     missing_debug_implementations,
-    reason = "it carries a secret, which no log shall have"
+    reason = "contains a secret that must not be logged"
 )]
 #[serde(deny_unknown_fields)]
 pub struct Hello {
@@ -226,7 +227,7 @@ impl fmt::Display for Outcome {
 #[derive(Clone, Serialize, Deserialize, ToSchema)]
 #[expect(
     missing_debug_implementations,
-    reason = "it carries a secret, which no log shall have"
+    reason = "contains a secret that must not be logged"
 )]
 #[serde(deny_unknown_fields)]
 pub struct Report {
@@ -244,7 +245,7 @@ pub struct Report {
 #[derive(Clone, Serialize, Deserialize, ToSchema)]
 #[expect(
     missing_debug_implementations,
-    reason = "it carries a secret, which no log shall have"
+    reason = "contains a secret that must not be logged"
 )]
 #[serde(deny_unknown_fields)]
 pub struct Claim {
@@ -393,7 +394,8 @@ pub struct MetalLogPage {
     pub next_page_token: Option<String>,
 }
 
-/// What people compare on the machine's console and in `hearth metal show`: the beginning of the secret's SHA-256 in hex.
+/// Formats the first eight digits of `digest`, the hexadecimal SHA-256 of an installer's secret.
+/// Administrators compare this fingerprint between the machine's console and `hearth metal show`.
 #[must_use]
 pub fn fingerprint(digest: &str) -> String {
     let (first, rest) = digest.split_at_checked(4).unwrap_or((digest, ""));

@@ -1,4 +1,5 @@
-//! Joins and changes of address that fail exactly one check. The test has no Aegis, so an admitted request is `Unavailable`.
+//! Joins and address changes that fail exactly one check. No Aegis runs in these tests, so a request that
+//! passes all checks fails with `Unavailable`.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant, SystemTime};

@@ -1,4 +1,4 @@
-//! A stored BMC password goes only to the server that it was given for.
+//! A stored BMC password is sent only to the BMC for which it was entered.
 
 use serde_json::{Value, json};
 

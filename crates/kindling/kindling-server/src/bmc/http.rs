@@ -18,7 +18,8 @@ use utoipa_axum::router::OpenApiRouter;
 use super::redfish::Connection;
 use crate::app::App;
 
-/// Reads need it too: they show the management network and its user names, or log in to a BMC.
+/// The permission for all BMC requests. Reads need it too, because they reveal the management network and its
+/// user names, or log in to a BMC.
 const PERMISSION: &str = "vmc.node.update";
 
 pub(crate) fn routes() -> OpenApiRouter<App> {
@@ -151,7 +152,7 @@ async fn set_machine_power(
     Json(MachinePowerRequest { action }): Json<MachinePowerRequest>,
 ) -> Result<(StatusCode, Json<MachinePowerResult>), ApiError> {
     ctx.check(PERMISSION, &ResourceRef::Root)?;
-    // Logged first: the action may cut the power of this very node.
+    // Log before acting, because the action may cut the power of the node that serves this request.
     tracing::info!(%machine, ?action, by = ctx.actor().name(), "power action requested");
     let reset = move |bmc: Connection, system: String| async move { bmc.set_power(&system, action).await };
     Ok((

@@ -23,13 +23,15 @@ use redfish::{Connection, RedfishError, Target, Trust};
 use seal::PasswordSealer;
 
 const PREFIX: &str = "/kindling/v1/bmcs/";
-/// Keeps the list in one response. Concurrent registrations can exceed it by a few.
+/// Small enough for the list to fit into one response. Concurrent registrations can exceed it by a few.
 const MAX_BMCS: usize = 2000;
 
+/// The registry of BMCs.
 pub(crate) struct Bmcs {
     table: Table<BmcRecord>,
     sealer: PasswordSealer,
     tasks: Tasks,
+    /// True in a restore drill, where no BMC may be contacted.
     is_drill: bool,
 }
 
@@ -43,7 +45,7 @@ fn already_exists(machine: &Mac) -> ApiError {
     ApiError::new(ErrorKind::AlreadyExists, message).hint("change it with `hearth metal bmc update`")
 }
 
-/// Binds a sealed password to its machine and address.
+/// Returns the associated data that binds a sealed password to its machine and BMC address.
 fn seal_context(machine: &Mac, address: &str) -> String {
     format!("{machine} {address}")
 }
@@ -113,7 +115,8 @@ impl Bmcs {
         let password = match update.password {
             Some(password) => record::check_password(password)?,
             None if address == old.address && trust == old.trust => self.password(&machine, &old)?,
-            // Otherwise a caller could read the stored password by naming a server of their own.
+            // Otherwise a caller could obtain the stored password by pointing the record at a server that
+            // they control.
             None => {
                 return Err(invalid("a new address, CA or fingerprint requires the password")
                     .hint("give it again, with `--password-stdin`"));
@@ -165,7 +168,8 @@ impl Bmcs {
             password,
             auth,
         } = target;
-        // Catches a copied command line, which would later power off the wrong machine.
+        // Reject a system that is registered for another machine. This catches a copied command line, which
+        // would later power off the wrong machine.
         let is_same =
             |bmc: &Bmc| bmc.machine != *machine && bmc.address == address && bmc.system == found.path;
         if let Some(other) = self.list().await?.into_iter().find(is_same) {
@@ -225,7 +229,8 @@ impl Bmcs {
         self.connect(target, move |bmc| operation(bmc, system)).await
     }
 
-    /// In a task of its own, so that a client that disconnects leaves no session open and no power cycle half done.
+    /// Connects to `target` and runs `operation` in a separate task. A client that disconnects therefore
+    /// cannot leave a session open or a power cycle half done.
     async fn connect<T, F>(
         &self,
         target: Target,

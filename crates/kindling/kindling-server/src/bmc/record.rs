@@ -64,14 +64,15 @@ pub(super) fn check_password(password: Password) -> Result<Password, ApiError> {
 }
 
 pub(super) fn check_username(username: String) -> Result<String, ApiError> {
-    // RFC 7617 section 2.
+    // HTTP Basic authentication forbids a colon in the user name (RFC 7617 section 2).
     if username.contains(':') {
         return Err(invalid("the user name must not contain a colon"));
     }
     check_text("user name", username)
 }
 
-/// Returns the origin. Errors do not quote the address, which may hold a password.
+/// Normalizes a BMC address to an HTTPS origin. Errors do not quote the address, because it may contain a
+/// password.
 pub(super) fn parse_address(text: &str) -> Result<String, ApiError> {
     let refuse = |why: &str| {
         invalid(format!("invalid BMC address: {why}")).hint("give HOST, HOST:PORT or https://HOST:PORT")
@@ -109,7 +110,7 @@ pub(super) fn parse_trust(
             Err(invalid("the CA certificates are larger than 16 KiB")
                 .hint("give only the CA that issued the BMC's certificate"))
         }
-        // The text is stored and returned as it is.
+        // The PEM text is stored unencrypted and returned by the API, so it must not contain a private key.
         (Some(pem), None) if pem.contains("PRIVATE KEY") => {
             Err(invalid("the CA file contains a private key").hint("give only the certificate"))
         }

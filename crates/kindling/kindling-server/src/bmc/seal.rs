@@ -1,9 +1,10 @@
-//! BMC passwords at rest.
+//! Encrypts BMC passwords for storage.
 
 use hearth_seal::{Sealer, hmac_sha256};
 
 pub(super) struct PasswordSealer(Sealer);
 
+/// Derives a key that is used only for BMC passwords from a seal key.
 fn derive(seal_key: &[u8]) -> Sealer {
     Sealer::new(hmac_sha256(seal_key, b"kindling bmc passwords"))
 }
@@ -13,12 +14,14 @@ impl PasswordSealer {
         Self(sealer)
     }
 
+    /// Encrypts `password` with the current key. The same `context` is needed to decrypt it.
     pub(super) fn seal(&self, context: &str, password: &str) -> Option<String> {
         derive(self.0.keyring().current())
             .seal(context.as_bytes(), password.as_bytes())
             .map(hex::encode)
     }
 
+    /// Decrypts a password, trying every key of the keyring.
     pub(super) fn open(&self, context: &str, sealed: &str) -> Option<String> {
         let sealed = hex::decode(sealed).ok()?;
         let opened = self

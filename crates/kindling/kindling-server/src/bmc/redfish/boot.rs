@@ -1,4 +1,4 @@
-//! The boot source override.
+//! Reads and sets a system's boot source override.
 
 use kindling_client::bmc::{BootOverride, MachineBootDevice, MachinePower};
 use reqwest::header::ETAG;
@@ -44,7 +44,8 @@ impl Connection {
         })
     }
 
-    /// The link and contents of the system's settings resource, if the override is set there and not on the system itself.
+    /// Returns the link and contents of the system's settings resource, if this BMC keeps the override there
+    /// rather than in the system resource.
     async fn boot_settings(&self, system: &Value) -> Result<Option<(String, Reply)>, RedfishError> {
         let Some(link) = system["@Redfish.Settings"]["SettingsObject"]["@odata.id"].as_str() else {
             return Ok(None);
@@ -58,7 +59,8 @@ impl Connection {
         }
     }
 
-    /// Leaves `BootSourceOverrideMode` alone, so the machine keeps its choice of UEFI or BIOS.
+    /// Sets or clears a one-time boot override. `BootSourceOverrideMode` is not changed, so the machine keeps
+    /// its choice of UEFI or BIOS.
     pub(crate) async fn set_boot(
         &self,
         path: &str,
@@ -92,7 +94,8 @@ impl Connection {
         let (link, resource) = settings.unwrap_or_else(|| (path.to_owned(), system));
         let reply = self.patch(&link, &resource, &json!({"Boot": boot})).await?;
 
-        // A PATCH also succeeds if only some of its properties were applied. After a 202, none need be yet.
+        // Read the result back, because a PATCH also succeeds if only some of its properties were applied.
+        // After a 202 response, the change may still be pending.
         let status = self.status(path).await?;
         let reported = status.boot_override.as_ref().map(|boot| boot.target.as_str());
         if reported != wanted && reply.status != StatusCode::ACCEPTED {
@@ -107,8 +110,11 @@ impl Connection {
         Ok(status)
     }
 
-    /// A system's ETag changes with its status, and some BMCs reject the weak ETags that they issue. The body does not depend on what
-    /// was read, so the attempts fall back to a fresh ETag in its strong form, and then to `*`.
+    /// Sends a conditional PATCH. If the precondition fails, retries with a fresh ETag in its strong form,
+    /// and then with `*`.
+    ///
+    /// A system's ETag changes with its status, and some BMCs reject the weak ETags that they issue. The
+    /// fallback is safe because the body does not depend on what was read.
     async fn patch(&self, link: &str, resource: &Reply, body: &Value) -> Result<Reply, RedfishError> {
         let needs_other_etag = |result: &Result<Reply, RedfishError>| {
             matches!(

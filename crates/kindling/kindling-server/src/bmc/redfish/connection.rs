@@ -14,22 +14,22 @@ use super::error::{RedfishError, messages};
 use super::tls::{Trust, Verifier};
 
 pub(super) const SERVICE_ROOT: &str = "/redfish/v1/";
-/// For a service root that has no link to its sessions.
+/// The sessions collection to use if the service root has no link to it.
 const DEFAULT_SESSIONS: &str = "/redfish/v1/SessionService/Sessions";
 const AUTH_TOKEN: &str = "x-auth-token";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// With the logout, this stays below the 60 s that clients wait for Kindling.
+/// Together with `LOGOUT_TIMEOUT`, this stays below the 60 s that clients wait for Kindling.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(50);
 const LOGOUT_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
 const MAX_REDIRECTS: usize = 3;
 
-/// Where a BMC is, and how to log in.
+/// A BMC's address and login settings.
 #[derive(Clone, Debug)]
 pub(crate) struct Target {
     /// An origin: `https://HOST[:PORT]`.
     pub(crate) address: String,
-    /// `None` fails with the certificate's fingerprint.
+    /// With `None`, the connection fails with an error that shows the certificate's fingerprint.
     pub(crate) trust: Option<Trust>,
     pub(crate) username: String,
     pub(crate) password: Password,
@@ -53,7 +53,7 @@ pub(crate) struct Connection {
     pub(super) deadline: Instant,
 }
 
-/// A successful response.
+/// A BMC's response.
 pub(super) struct Reply {
     pub(super) status: StatusCode,
     pub(super) headers: HeaderMap,
@@ -61,7 +61,7 @@ pub(super) struct Reply {
     pub(super) body: Value,
 }
 
-/// Logs in, runs `operation`, and logs out whatever its result: BMCs allow only a few sessions.
+/// Logs in, runs `operation`, and logs out even if it fails, because BMCs allow only a few sessions.
 pub(crate) async fn with_connection<T, F>(
     target: &Target,
     operation: impl FnOnce(Connection) -> F,
@@ -133,7 +133,8 @@ impl Connection {
             match self.create_session(&sessions).await {
                 Ok(session) => return Ok(session),
                 Err(error) if auth == BmcAuth::Session => return Err(error),
-                // Sessions are disabled or used up. A wrong password is not tried twice, since it counts towards a lockout.
+                // Sessions are disabled or exhausted, so fall back to Basic. A wrong password is not tried
+                // again, because each attempt counts towards a lockout.
                 Err(RedfishError::Refused { status, .. }) if status != StatusCode::UNAUTHORIZED => {}
                 Err(RedfishError::Invalid(_)) => {}
                 Err(error) => return Err(error),
@@ -148,7 +149,7 @@ impl Connection {
             Ok(root) => Ok(root.body["Links"]["Sessions"]["@odata.id"]
                 .as_str()
                 .map(str::to_owned)),
-            // The specification wants the service root to be public; not every BMC agrees.
+            // The specification requires the service root to be public, but some BMCs demand authentication.
             Err(error) if error.status() == Some(StatusCode::UNAUTHORIZED) => Ok(None),
             Err(error) => Err(error),
         }
@@ -174,7 +175,8 @@ impl Connection {
         Ok(reply)
     }
 
-    /// The URL of a link. Its host is ignored: a BMC behind NAT names its own, and no link may lead credentials elsewhere.
+    /// Resolves a link against the registered origin. The link's host is ignored: a BMC behind NAT reports
+    /// its internal address, and credentials must never be sent to another host.
     pub(super) fn resolve(&self, link: &str) -> Result<Url, RedfishError> {
         let named = self.origin.join(link);
         let named = named.map_err(|_| RedfishError::Invalid(format!("`{link}` is not a URL")))?;

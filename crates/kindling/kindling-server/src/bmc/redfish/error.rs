@@ -1,4 +1,4 @@
-//! Failures of Redfish calls, and what API callers see of them.
+//! Errors of Redfish calls, and their conversion to API errors.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use reqwest::StatusCode;
@@ -10,15 +10,15 @@ use super::tls::Rejection;
 /// Longest error message that is passed on, in characters.
 const MAX_MESSAGE_CHARS: usize = 1000;
 
-/// Each message continues "the BMC at ADDRESS".
+/// A failed Redfish call. Each message completes the phrase "the BMC at ADDRESS ...".
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RedfishError {
-    /// Nothing was sent.
+    /// The connection failed, so no request was sent.
     #[error("is unreachable: {0}")]
     Unreachable(String),
     #[error("has an untrusted certificate with the SHA-256 fingerprint {} ({})", .0.fingerprint, .0.reason)]
     Untrusted(Rejection),
-    /// A request may have been carried out.
+    /// The request was sent, and may have taken effect.
     #[error("did not respond: {0}")]
     NoResponse(String),
     #[error("refused `{request}` with HTTP {}{detail}", .status.as_u16())]
@@ -32,7 +32,7 @@ pub(crate) enum RedfishError {
     Invalid(String),
     #[error("{0}")]
     SystemNotChosen(String),
-    /// What it cannot do, and a hint.
+    /// The BMC cannot perform the action. Holds the message and a hint for the user.
     #[error("{0}")]
     Unable(String, &'static str),
 }
@@ -45,7 +45,8 @@ impl RedfishError {
         }
     }
 
-    /// A BMC's 401 or 503 is never passed on as such: clients would take it for Kindling's own.
+    /// Converts the error for API clients. A BMC's status, such as 401 or 503, is never passed on, because
+    /// clients would attribute it to Kindling.
     pub(crate) fn into_api(self, target: &Target) -> ApiError {
         let hint = match &self {
             Self::Unreachable(_) => "check the address, and that every control-plane node can reach it",
@@ -77,14 +78,14 @@ impl RedfishError {
     }
 }
 
-/// A BMC's text on one line of limited length.
+/// Limits text from a BMC to `max_chars` and replaces its control characters with spaces.
 pub(super) fn printable(text: &str, max_chars: usize) -> String {
     let chars = text.trim().chars().take(max_chars);
     chars.map(|c| if c.is_control() { ' ' } else { c }).collect()
 }
 
-/// The messages of a Redfish error response. The top-level one often only points to `@Message.ExtendedInfo`, whose entries may
-/// in turn have nothing but an id.
+/// Extracts the messages of a Redfish error response. The top-level message often only refers to
+/// `@Message.ExtendedInfo`, whose entries may in turn contain only a message ID.
 pub(super) fn messages(body: &Value) -> String {
     let error = body.get("error").unwrap_or(body);
     let entries = match &error["@Message.ExtendedInfo"] {

@@ -11,10 +11,10 @@ use super::connection::Connection;
 use super::error::RedfishError;
 use super::system::allowable;
 
-/// Assumed of a BMC that lists no reset types.
+/// The reset types to assume if a BMC lists none.
 const COMMON_RESET_TYPES: [&str; 4] = ["On", "ForceOff", "GracefulShutdown", "ForceRestart"];
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Time that a two-step power cycle keeps for its second step.
+/// Time that a two-step power cycle reserves for powering the machine on again.
 const POWER_ON_RESERVE: Duration = Duration::from_secs(10);
 
 pub(super) fn power_state(system: &Value) -> State {
@@ -28,7 +28,9 @@ pub(super) fn power_state(system: &Value) -> State {
     }
 }
 
-/// The reset types to send; the machine must be off before a second one. BMCs refuse a reset to the current state, so none is sent.
+/// Chooses the reset types to send for `action`. If there are two, the machine must be off before the second
+/// is sent. The list is empty if the machine is already in the requested state, because BMCs refuse such a
+/// reset.
 fn plan(action: Action, state: State, allowed: &[String]) -> Result<Vec<&'static str>, RedfishError> {
     // `PushPowerButton` toggles, so it is a candidate only where the state is certain.
     let candidates: &[&[&str]] = match (action, state) {
@@ -46,7 +48,8 @@ fn plan(action: Action, state: State, allowed: &[String]) -> Result<Vec<&'static
         (Action::Off, _) => &[&["ForceOff"]],
         (Action::Shutdown, State::On) => &[&["GracefulShutdown"], &["PushPowerButton"]],
         (Action::Shutdown, _) => &[&["GracefulShutdown"]],
-        // One request is preferred: the machine may be the one that sends it.
+        // Prefer a single request: if this server is on the machine being cycled, it cannot send a second
+        // one.
         (Action::Cycle, _) => &[
             &["PowerCycle"],
             &["ForceRestart"],
@@ -97,7 +100,8 @@ impl Connection {
         })
     }
 
-    /// They are listed in the action itself, in a separate `ActionInfo` resource, or not at all.
+    /// Returns the allowed reset types. A BMC lists them in the action itself, in a separate `ActionInfo`
+    /// resource, or not at all.
     async fn reset_types(&self, reset: &Value) -> Result<Vec<String>, RedfishError> {
         let mut listed = allowable(&reset["ResetType@Redfish.AllowableValues"]);
         if let (None, Some(link)) = (&listed, reset["@Redfish.ActionInfo"].as_str()) {

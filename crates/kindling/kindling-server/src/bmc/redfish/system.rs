@@ -5,7 +5,7 @@ use serde_json::Value;
 use super::connection::{Connection, SERVICE_ROOT};
 use super::error::{RedfishError, printable};
 
-/// Most pages of the collection that are read.
+/// Maximum number of pages of the systems collection.
 const MAX_PAGES: usize = 32;
 const MAX_PATH_BYTES: usize = 256;
 const MAX_TEXT_CHARS: usize = 100;
@@ -58,7 +58,7 @@ pub(super) fn allowable(values: &Value) -> Option<Vec<String>> {
 }
 
 impl Connection {
-    /// `wanted` is an id or a path. Without it, the BMC must manage exactly one system.
+    /// Finds the system with the ID or path `requested`. With `None`, the BMC must manage exactly one system.
     pub(crate) async fn find_system(&self, wanted: Option<&str>) -> Result<SystemInfo, RedfishError> {
         let paths = self.system_paths().await?;
         let path = choose(&paths, wanted)?;

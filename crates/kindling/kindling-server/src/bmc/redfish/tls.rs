@@ -12,17 +12,18 @@ use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, RootC
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-/// Part of the stored record.
+/// How a BMC's certificate is verified. This type is part of the stored record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Trust {
-    /// CA certificates in PEM format. The BMC's certificate must be current and name its address.
+    /// CA certificates in PEM format. The BMC's certificate must be unexpired and issued for its address.
     Ca(String),
-    /// SHA-256 of the certificate in lower-case hexadecimal. Names and dates are ignored: factory certificates have wrong ones.
+    /// SHA-256 of the certificate in lower-case hexadecimal. Names and dates are ignored, because they are
+    /// often wrong in factory certificates.
     Fingerprint(String),
 }
 
-/// `None` unless `pem` holds at least one certificate, and only valid ones.
+/// Parses CA certificates. Returns `None` if there is none, or if any is invalid.
 pub(crate) fn parse_roots(pem: &str) -> Option<RootCertStore> {
     let mut roots = RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(pem.as_bytes()) {
@@ -63,7 +64,7 @@ impl Verifier {
             .with_no_client_auth())
     }
 
-    /// Why the last handshake failed, if the certificate was the cause.
+    /// Takes the reason why the last handshake failed, if the certificate was the cause.
     pub(super) fn take_rejection(&self) -> Option<Rejection> {
         self.rejection
             .lock()
