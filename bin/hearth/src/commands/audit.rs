@@ -1,7 +1,9 @@
-//! The audit trail: listed, exported, and checked on this side, so that no server is taken at its word.
+//! `hearth audit`: lists, exports and verifies the audit log. Verification runs in the client, so that it
+//! does not have to trust the server.
 //!
-//! What was checked last is kept beside the configuration: the trail's key and its checkpoint. A trail that is whole by
-//! itself but was put back to an earlier state does not go on from there, and is found out.
+//! The log's key and the last verified checkpoint are saved next to the CLI's configuration. This detects a
+//! rollback: a log that was restored to an earlier state is consistent in itself, but does not extend the
+//! saved checkpoint.
 
 use std::fs::{self, File};
 use std::io::{BufReader, BufWriter, Write};
@@ -27,10 +29,11 @@ use crate::failure::fail;
 use crate::output::{Row, note, print};
 
 const SEEN_FORMAT: Format = Format::new("the saved audit checkpoint", 1);
-/// Times that a check begins anew because old records were forgotten meanwhile.
+/// Maximum number of verification attempts. An attempt is repeated only if it failed and the server deleted
+/// old records while it ran.
 const MAX_TRIES: usize = 3;
-/// So long a token is used before it is looked at again. One that is given out has 30 s left at least, and a long trail
-/// takes minutes.
+/// How often the access token is checked for expiry during a download. A token is only guaranteed to be valid
+/// for 30 s, and downloading a long log takes minutes.
 const TOKEN_USE: Duration = Duration::from_secs(10);
 
 impl Row for AuditEntry {
@@ -71,14 +74,15 @@ impl Row for AuditEntry {
     }
 }
 
-/// What is remembered of a trail: its key, and the last checkpoint that was whole.
+/// The audit log's key and the last checkpoint that passed verification, as saved on this computer.
 struct Seen {
     key: LogKey,
     checkpoint: String,
 }
 
 impl Seen {
-    /// The key on the first line, the checkpoint after it. From version 2 on, a line `version N` comes first.
+    /// Reads the file, if it exists. The key is on the first line, followed by the checkpoint. From format
+    /// version 2 on, a `version N` line comes first.
     fn read(path: &Path) -> Result<Option<Self>> {
         let text = match fs::read_to_string(path) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
@@ -122,7 +126,7 @@ pub(crate) async fn list(env: &Env, list: AuditList) -> Result<()> {
     filter.until_s = list.until;
     filter.result = serde_json::from_value(list.result.into())?;
     filter.limit = Some(u32::try_from(list.limit).unwrap_or(u32::MAX).clamp(1, 1000));
-    // HEARTH_PROJECT must not silently hide records.
+    // Only `--project` filters the records: HEARTH_PROJECT must not silently hide any.
     let named = env.global.project_flag();
     filter.project = list
         .project_id
@@ -130,6 +134,7 @@ pub(crate) async fn list(env: &Env, list: AuditList) -> Result<()> {
         .or_else(|| named.map(ToString::to_string));
     let aegis = env.context.aegis().await?;
     let mut entries = aegis.audit_entries(filter.clone(), list.limit).await;
+    // A user who may not read the whole log may still be allowed to read the current project's records.
     if matches!(
         entries,
         Err(ClientError::Api {
@@ -188,6 +193,7 @@ fn damaged(error: TrailError) -> anyhow::Error {
     )
 }
 
+/// Verifies the signature of each signed checkpoint note and parses it.
 fn opened(key: &LogKey, notes: &[String]) -> Result<Vec<Checkpoint>> {
     let all = notes.iter().map(|note| key.open(note).map_err(TrailError::from));
     all.collect::<Result<_, _>>().map_err(damaged)
@@ -260,7 +266,7 @@ async fn verify(env: &Env, key: Option<LogKey>, mut earlier: Vec<String>) -> Res
             break outcome.map_err(damaged)?;
         }
         state = now;
-        tries = tries + 1;
+        tries += 1;
     };
     Seen {
         key,
@@ -270,7 +276,8 @@ async fn verify(env: &Env, key: Option<LogKey>, mut earlier: Vec<String>) -> Res
     tell(env, &verified)
 }
 
-/// Gets all records that a checkpoint covers, and hands them on. Ends early where the server has no more.
+/// Fetches the records from `start` up to the checkpoint's `size` and passes each to `take`. Stops early if
+/// the server has no more. The outer error is a failed request; the inner one comes from `take`.
 async fn records(
     env: &Env,
     start: &Tree,
@@ -302,6 +309,8 @@ async fn records(
     Ok(Ok(()))
 }
 
+/// Verifies all retained records against the current and the earlier checkpoints. The outer error is a failed
+/// request; the inner one is a failed verification.
 async fn check(
     env: &Env,
     key: &LogKey,
@@ -323,7 +332,7 @@ async fn export(env: &Env, path: &Path) -> Result<()> {
     let state = env.context.aegis().await?.audit_state().await?;
     let key: LogKey = state.key.parse()?;
     let signed = key.open(&state.checkpoint)?;
-    // Names and addresses of people are in it: for its owner only.
+    // The export contains users' names and addresses, so only its owner may read it.
     let file = File::options()
         .write(true)
         .create_new(true)

@@ -1,4 +1,4 @@
-//! Chains of VM backups in a directory, and whether one can be continued.
+//! Chains of incremental VM backups in a directory, and the checks that run before a chain is extended.
 //!
 //! A backup `DISK.TIME.qcow2` names the one before it as its qcow2 backing file. Beside it, `DISK.TIME.qcow2.sha256` lists the
 //! checksums of it and of every backup that it depends on, in the format of `sha256sum`.
@@ -14,11 +14,11 @@ use sha2::{Digest, Sha256};
 use time::OffsetDateTime;
 
 const QCOW2_MAGIC: [u8; 4] = *b"QFI\xfb";
-/// The qcow2 specification's limit for the name of a backing file.
+/// The qcow2 specification's limit on the length of a backing file's name.
 const MAX_BACKING_NAME: u32 = 1023;
 /// Enough for a chain of 80 000 backups.
 const MAX_CHECKSUM_FILE_BYTES: u64 = 16 << 20;
-/// `TIME` in a name, with a 0 for each digit.
+/// The pattern of the `TIME` part of a backup's file name, with a 0 for each digit.
 const TIME_SHAPE: &[u8] = b"0000-00-00T000000-000000";
 
 /// Why a chain cannot be continued.
@@ -44,7 +44,7 @@ pub(super) struct Chain(Vec<Link>);
 struct Link {
     name: String,
     sha256: String,
-    /// Inode, size and modification time when it was verified.
+    /// The file's inode, size and modification time (seconds and nanoseconds) when it was verified.
     identity: [i128; 4],
 }
 
@@ -96,14 +96,14 @@ impl Chain {
     /// Follows the backing files from `newest` down to the full backup, and reads each file to check its checksum.
     pub(super) fn verify(directory: &Path, newest: &str) -> Result<Self, ChainError> {
         let mut checksums = read_checksums(directory, newest)?;
-        // Missing files are found before anything long is read.
+        // Check that all files exist first, because hashing them takes a long time.
         for name in checksums.keys() {
             identity(directory, name)?;
         }
         let mut links = Vec::new();
         let mut next = Some(newest.to_owned());
         while let Some(name) = next {
-            // Each entry is used once, so a loop of backing files ends here too.
+            // Each checksum is removed when it is used, so a cycle of backing files also ends in this error.
             let Some(sha256) = checksums.remove(&name) else {
                 return Err(ChainError::NoChecksum(name));
             };
@@ -169,7 +169,7 @@ fn read_checksums(directory: &Path, backup: &str) -> Result<BTreeMap<String, Str
         .and_then(|file| file.take(MAX_CHECKSUM_FILE_BYTES).read_to_string(&mut text))
         .map_err(|error| ChainError::Unreadable(name, error))?;
     let entries = text.lines().filter_map(|line| line.split_once("  "));
-    // A chain never leaves its directory.
+    // Ignore names with a path separator: all files of a chain are in one directory.
     let entries = entries.filter(|(_, name)| !name.contains('/'));
     Ok(entries
         .map(|(sha256, name)| (name.to_owned(), sha256.to_owned()))
@@ -214,7 +214,8 @@ mod tests {
 
     use super::*;
 
-    /// Three backups, oldest first. Only their headers are qcow2.
+    /// Creates a chain of three backups and returns their names, oldest first. Only the files' headers are
+    /// valid qcow2.
     fn chain_of_three() -> (tempfile::TempDir, Vec<String>) {
         let dir = tempfile::tempdir().unwrap();
         let mut names = Vec::new();

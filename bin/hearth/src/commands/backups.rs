@@ -1,4 +1,5 @@
-//! Backups of databases: made, checked and restored by the operator of this machine.
+//! `hearth db backup`, `backup-status` and `restore`: database backups in local files. Backup and restore use
+//! the operator certificate of this node.
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{self, BufReader, BufWriter};
@@ -20,16 +21,16 @@ use super::db::age;
 use crate::failure::fail;
 use crate::output::{Output, Progress, note};
 
-/// Read and written at once, bytes.
+/// Buffer size for reading and writing a backup file.
 const BUFFER_BYTES: usize = 1 << 20;
-/// Progress is shown after so many bytes.
+/// The progress line is updated each time this many more bytes have been processed.
 const PROGRESS_BYTES: u64 = 32 << 20;
 
-/// What a backup holds.
+/// The description of a backup that the commands print.
 #[derive(Debug, Serialize)]
 struct Shown {
     database: String,
-    /// Transactional keys are as they were then, seconds since 1970.
+    /// Time of the snapshot of the transactional keys, in seconds since the Unix epoch.
     taken_s: u64,
     timestamp: u64,
     raw_pairs: u64,
@@ -82,7 +83,7 @@ fn failed(error: BackupError) -> anyhow::Error {
     }
 }
 
-/// Says now and then how far it is.
+/// Returns a callback that updates the progress line every `PROGRESS_BYTES`.
 fn progress() -> impl FnMut(Totals) {
     let mut shown = 0;
     let mut bar = Progress::new();
@@ -94,8 +95,11 @@ fn progress() -> impl FnMut(Totals) {
     }
 }
 
-/// A file that is being written, and locked: two backups that overlap would end in one file. Half a backup is worse than none:
-/// it goes, unless it is kept.
+/// The temporary file to which a backup is written.
+///
+/// The file is locked, so that two concurrent backups cannot write to it. It is deleted on drop unless it was
+/// committed, so that a failed backup leaves no incomplete file. After a crash it remains under its temporary
+/// name, and the next backup truncates it.
 struct Part {
     path: PathBuf,
     out: File,
@@ -108,7 +112,8 @@ impl Part {
         let mut options = OpenOptions::new();
         let out = options.write(true).create(true).truncate(false).mode(0o600);
         let out = out.open(&path).with_context(cannot)?;
-        // Whoever had the lock may just have renamed it: then it is a whole backup.
+        // The previous lock holder may have renamed the file between our `open` and `try_lock`. The open file
+        // is then a finished backup and must not be truncated, so check that `path` still refers to it.
         let ours = || Ok::<_, io::Error>(out.metadata()?.ino() == std::fs::metadata(&path)?.ino());
         if matches!(out.try_lock(), Err(TryLockError::WouldBlock)) || !ours().unwrap_or(false) {
             return Err(fail(
@@ -125,6 +130,7 @@ impl Part {
         })
     }
 
+    /// Durably renames the finished backup to `file`.
     fn keep(mut self, file: &Path) -> Result<()> {
         let cannot = || format!("cannot write `{}`", file.display());
         durable::commit(&self.out, &self.path, file).with_context(cannot)?;
@@ -144,7 +150,7 @@ impl Drop for Part {
 pub(crate) async fn backup(env: &Env, pd: &Pd, identity: Identity, name: &str, file: &Path) -> Result<()> {
     let keyspace = pd.keyspace(name).await.map_err(told)?;
     let all = pd.databases().await.map_err(told)?;
-    // Those of the platform have no limits of their own.
+    // The platform's own keyspaces have no database record and no limits, so they use the defaults.
     let database = all.into_iter().rfind(|database| database.name == name);
     let database = database.unwrap_or_else(|| Database {
         name: name.to_owned(),
@@ -165,7 +171,7 @@ pub(crate) async fn backup(env: &Env, pd: &Pd, identity: Identity, name: &str, f
     Shown::new(&header, totals).show(env.out)
 }
 
-/// Checks a file, on a thread that may wait for the disk.
+/// Opens and verifies a backup file, on a blocking thread because it reads the whole file.
 async fn open(file: &Path) -> Result<Backup<BufReader<File>>> {
     let input = File::open(file).with_context(|| format!("cannot read `{}`", file.display()))?;
     let input = BufReader::with_capacity(BUFFER_BYTES, input);

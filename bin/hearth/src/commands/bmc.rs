@@ -1,4 +1,4 @@
-//! BMCs, and power and boot control through them.
+//! Commands that manage the BMCs of bare-metal machines, and control power and the boot device through them.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -18,9 +18,9 @@ use crate::failure::fail;
 use crate::output::{Progress, Row, note};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(600);
-/// Every poll logs in to the BMC.
+/// The interval is long because every poll logs in to the BMC.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
-/// More than the server accepts, so that it reports the limit.
+/// Larger than the server accepts, so that the error for an oversized file states the server's limit.
 const MAX_CA_FILE_BYTES: u64 = 24 << 10;
 
 impl Row for Bmc {
@@ -160,7 +160,7 @@ async fn wait_for(env: &Env, machine: &Mac, wanted: MachinePowerState) -> Result
     let deadline = Instant::now() + WAIT_TIMEOUT;
     let mut progress = Progress::new();
     loop {
-        // A new client each time, because the access token may expire during the wait.
+        // Create a new client for each poll, because the access token may expire during the wait.
         let power = env.context.kindling().await?.power(machine).await;
         let power = power.context("the BMC accepted the action, but its result cannot be read")?;
         if power.state == wanted {

@@ -1,4 +1,4 @@
-//! `hearth bridge`: networks that put VMs on a LAN of the hosts.
+//! `hearth bridge`: bridged networks, which attach VMs directly to a LAN that the hosts are on.
 
 use std::time::{Duration, Instant};
 
@@ -133,7 +133,7 @@ fn replace<T>(list: &mut Vec<T>, given: Vec<T>) {
     }
 }
 
-/// Replaces the settings that were given.
+/// Applies the settings from the command line to `config`. Omitted settings keep their values.
 fn apply(given: BridgeSettings, config: &mut BridgedNetworkConfig, current: BridgedGrants) -> Result<()> {
     if given.bridge.is_some() || given.uplink.is_some() {
         config.bridge = given.bridge;
@@ -164,7 +164,7 @@ fn apply(given: BridgeSettings, config: &mut BridgedNetworkConfig, current: Brid
     replace(&mut grants.ipv6_prefixes, given.ipv6_prefix);
     replace(&mut grants.trunk_vlans, given.trunk_vlan);
     replace(&mut grants.trusted_projects, given.trust_project);
-    // Older servers refuse the field.
+    // Send the grants only if they changed, because older servers reject the field.
     config.grants = Some(grants).filter(|grants| *grants != current);
     config.custom_macs = given.custom_macs.unwrap_or(config.custom_macs);
     if given.range.is_some() || given.subnet.is_some() || given.gateway.is_some() || !given.dns.is_empty() {
@@ -187,11 +187,11 @@ fn apply(given: BridgeSettings, config: &mut BridgedNetworkConfig, current: Brid
     Ok(())
 }
 
-/// Waits until every node has reported, and fails if the network is ready on none.
+/// Waits until every node has reported its state, and fails if the network is not ready on any node.
 async fn wait(env: &Env, client: &PlasmaClient, name: &Name) -> Result<()> {
     let started = Instant::now();
     let network = loop {
-        // The node that serves the request may be moving its own address.
+        // Retry on errors: the node that serves the request may be moving its own address to the bridge.
         match client.get_bridged_network(name).await {
             Ok(network) if count(&network, "pending") == 0 => break network,
             Err(error) if error.is_not_found() => return Err(error.into()),

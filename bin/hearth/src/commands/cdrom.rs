@@ -1,4 +1,4 @@
-//! `hearth vm cdrom`.
+//! `hearth vm cdrom`: inserts and ejects a VM's CD images.
 
 use anyhow::Result;
 use hearth_types::Name;
@@ -35,7 +35,7 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
     }
 }
 
-/// The row of `hearth vm show`.
+/// Formats the inserted CDs for `hearth vm show`.
 pub(super) fn inserted(cdroms: &[plasmavmc_client::hardware::Cdrom]) -> String {
     let drives = cdroms
         .iter()

@@ -1,4 +1,4 @@
-//! A VM's serial console on this terminal.
+//! Connects this terminal to a VM's serial console.
 
 use std::io::{IsTerminal, Write};
 use std::time::Duration;
@@ -11,9 +11,9 @@ use tokio::io::AsyncReadExt;
 use crate::output::note;
 use crate::terminal::{self, Mode};
 
-/// Ctrl-].
+/// Ctrl-], which disconnects from the console.
 const LEAVE: u8 = 0x1d;
-/// After the end of piped input, the guest gets so long without a word before the console is left.
+/// Once piped input has ended, the command exits when the guest has printed nothing for this long.
 const SILENCE: Duration = Duration::from_secs(2);
 
 pub(crate) async fn run(client: &PlasmaClient, project: &Name, name: &Name) -> Result<()> {
@@ -34,13 +34,14 @@ pub(crate) async fn run(client: &PlasmaClient, project: &Name, name: &Name) -> R
     outcome
 }
 
+/// Copies standard input to the console and the console's output to standard output.
 async fn follow(console: &mut Console, terminal: bool) -> Result<()> {
     let mut stdin = tokio::io::stdin();
     let mut buffer = [0; 1024];
     let mut open = true;
     loop {
         tokio::select! {
-            // Both are cancel-safe: nothing is lost when the other is first.
+            // Both reads are cancel-safe, so no data is lost when the other branch completes first.
             read = stdin.read(&mut buffer), if open => {
                 let n = read.context("cannot read standard input")?;
                 let typed = buffer.get(..n).unwrap_or_default();

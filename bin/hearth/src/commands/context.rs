@@ -1,4 +1,4 @@
-//! `hearth context`.
+//! `hearth context`: manages the saved cluster connections and selects the current one.
 
 use std::path::PathBuf;
 
@@ -80,7 +80,7 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
             note(format!("renamed the context `{name}` to `{new_name}`"));
         }
         Command::Delete { name } => {
-            // Its cluster may no longer exist.
+            // A failed logout is only a warning, because the context's cluster may no longer exist.
             if env.context.get(&name)?.session.is_some()
                 && let Err(error) = session::logout(&Context::new(Some(name.clone()))).await
             {

@@ -1,4 +1,7 @@
-//! Databases of tenants: made and deleted by the operator of this machine, seen and used by the people of their projects.
+//! The `hearth db` commands that manage tenant databases.
+//!
+//! This node's operator creates, changes and deletes databases through the placement driver. Members of a
+//! database's project view it and get credentials through the gateway.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -20,7 +23,7 @@ use super::session::aegis_for_credentials;
 use crate::failure::fail;
 use crate::output::{Row, bytes, note};
 
-/// Its project, and its limits of bytes and of requests.
+/// Formats a database's project, storage quota and request rate limit.
 fn terms(database: &DatabaseView) -> [String; 3] {
     let none = || "no limit".to_owned();
     [
@@ -46,6 +49,7 @@ impl Row for DatabaseView {
     }
 }
 
+/// Converts a FlareDB client error into a CLI error with a hint.
 pub(super) fn told(error: Error) -> anyhow::Error {
     match error {
         Error::Invalid(why) => fail(
@@ -67,7 +71,7 @@ pub(super) fn told(error: Error) -> anyhow::Error {
     }
 }
 
-/// The project of that name, as Aegis knows it.
+/// Looks up the project `name` in Aegis, if a name was given.
 pub(crate) async fn project(env: &Env, name: Option<Name>) -> Result<Option<Project>> {
     let Some(name) = name else { return Ok(None) };
     let projects = env.context.aegis().await?.projects().await?;
@@ -87,7 +91,8 @@ pub(crate) async fn project(env: &Env, name: Option<Name>) -> Result<Option<Proj
     }))
 }
 
-/// The placement driver knows no quotas of projects. An operator is not held up when Aegis cannot tell.
+/// Checks the project's database quota, which the placement driver does not enforce. If the quota request
+/// fails, the check passes, so that it does not block the operator.
 async fn check_quota(env: &Env, project: &Project) -> Result<()> {
     let quotas = env
         .context
@@ -128,7 +133,8 @@ pub(crate) async fn change(env: &Env, pd: &Pd, request: ChangeRequest) -> Result
     show_changed(env, changed, request.gc_life_time_s)
 }
 
-/// An older placement driver ignores a GC life time.
+/// Prints the database after a change. Fails if the requested GC life time was not applied, because older
+/// placement drivers silently ignore it.
 fn show_changed(env: &Env, database: Database, gc_life_time_s: Option<u64>) -> Result<()> {
     if gc_life_time_s.is_some_and(|wanted| wanted != database.gc_life_time_s) {
         return Err(fail(
@@ -140,7 +146,7 @@ fn show_changed(env: &Env, database: Database, gc_life_time_s: Option<u64>) -> R
     show(env, database)
 }
 
-/// As the placement driver has them; without one as the gateway shows them.
+/// Lists the databases through the placement driver if `pd` is given, and otherwise through the gateway.
 async fn all(env: &Env, pd: Option<Pd>) -> Result<Vec<DatabaseView>> {
     Ok(match pd {
         Some(pd) => pd
@@ -164,7 +170,7 @@ pub(crate) async fn show_one(env: &Env, pd: Option<Pd>, name: &Name) -> Result<(
         return show_view(env, &described.database, described.gc_life_time_s);
     };
     let all = pd.databases().await.map_err(told)?;
-    // Those before the last one of that name are just being deleted.
+    // Use the last database with this name: any earlier ones are still being deleted.
     let found = all.into_iter().rfind(|database| database.name == name.as_str());
     show(
         env,
@@ -181,7 +187,7 @@ pub(super) fn show(env: &Env, database: Database) -> Result<()> {
 struct WithSettings<'a> {
     #[serde(flatten, serialize_with = "crate::output::unknown::flattened")]
     database: &'a DatabaseView,
-    /// Null: the cluster's setting.
+    /// `None` if the database uses the cluster's setting.
     gc_life_time_s: Option<u64>,
 }
 
@@ -217,7 +223,8 @@ pub(crate) async fn delete(pd: &Pd, name: &str) -> Result<()> {
     Ok(())
 }
 
-/// A certificate for a client, signed by Aegis; its key is made here and stays here.
+/// Has Aegis issue a client certificate and writes it to `out`. The private key is generated locally and is
+/// never sent.
 pub(crate) async fn credentials(env: &Env, name: &Name, days: u32, out: &Path) -> Result<()> {
     let DatabaseDescription {
         database,

@@ -1,4 +1,4 @@
-//! The database: its stores, regions and keyspaces.
+//! `hearth db`: dispatches the FlareDB commands, and implements `status` and the store commands.
 
 mod import;
 mod keys;
@@ -19,15 +19,15 @@ use crate::cluster::layout::Layout;
 use crate::failure::fail;
 use crate::output::{Format, bytes, note, print, table};
 
-/// How long the placement driver may take to answer.
+/// Timeout of a request to the placement driver.
 const LIMIT: Duration = Duration::from_secs(5);
-/// A drain is waited for as long as a replica leaves within this.
+/// Waiting for a drain fails when no replica has left the store for this long.
 const DRAIN_PATIENCE: Duration = Duration::from_secs(600);
 const DRAIN_POLL: Duration = Duration::from_secs(1);
 
 pub(crate) async fn run(env: &Env, command: Db) -> Result<()> {
     let pd = || operator(env).map(|(pd, _)| pd);
-    // Who has no cluster's keys at hand asks the gateway, and sees what Aegis allows.
+    // A user without the cluster's keys goes through the gateway instead, and sees only what Aegis permits.
     let own_pd = || is_operator(env).then(pd).transpose();
     match command {
         Db::Status { regions } => status(env, &pd()?, regions).await,
@@ -113,7 +113,8 @@ fn is_operator(env: &Env) -> bool {
     Layout::exists(&data_dir(&env.global)) && !env.context.is_from_environment()
 }
 
-/// The placement drivers, and the certificate with which this machine's operator speaks to the database.
+/// Returns a placement driver client, and the certificate with which this node's operator authenticates to
+/// FlareDB.
 fn operator(env: &Env) -> Result<(Pd, Identity)> {
     if env.context.is_from_environment() {
         return Err(fail(
@@ -184,7 +185,7 @@ async fn drain(pd: &Pd, store: &str, wait: bool) -> Result<()> {
     ))
 }
 
-/// How long ago something was.
+/// Formats how long ago the Unix time `at_s` was. Zero is shown as "the beginning".
 pub(super) fn age(at_s: u64, now_s: u64) -> String {
     match (at_s, now_s.saturating_sub(at_s)) {
         (0, _) => "the beginning".to_owned(),
@@ -194,7 +195,7 @@ pub(super) fn age(at_s: u64, now_s: u64) -> String {
     }
 }
 
-/// What is shown.
+/// The output of `hearth db status`.
 #[derive(Debug, Serialize)]
 struct Status {
     cluster: String,
@@ -203,7 +204,7 @@ struct Status {
     stores: Vec<Store>,
     keyspaces: Vec<Keyspace>,
     regions: Vec<Region>,
-    /// What the placement driver is about to do.
+    /// Operations that the placement driver has scheduled.
     planned: Vec<Planned>,
     /// Whether the regions cover the key space exactly once.
     covered: bool,
@@ -216,9 +217,10 @@ struct Store {
     address: String,
     zone: String,
     draining: bool,
+    /// Seconds since the store's last heartbeat, or `None` if it has not sent one.
     heard_s: Option<u64>,
     leaders: u32,
-    /// Requests a second to the regions that it leads.
+    /// Requests per second to the regions that this store leads.
     load: u64,
     replicas: u32,
     used_bytes: u64,
@@ -230,11 +232,13 @@ struct Keyspace {
     name: String,
     regions: usize,
     bytes: u64,
-    /// Old versions can be read from here on, seconds since 1970; 0: from the beginning.
+    /// The oldest time that can still be read, in seconds since the Unix epoch. Zero means that all versions
+    /// can be read.
     safe_point_s: u64,
-    /// Up to here they are collected: earlier while transactions run that began before.
+    /// The time up to which old versions are garbage-collected. It is before the safe point while older
+    /// transactions are still running.
     settled_s: u64,
-    /// The service that keeps old versions, if one does.
+    /// The service that is holding back garbage collection, if any.
     held_by: Option<String>,
 }
 

@@ -1,4 +1,4 @@
-//! `hearth db recover`: gives up lost stores, so that their regions serve again.
+//! `hearth db recover`: permanently abandons lost stores, so that their regions become available again.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use crate::output::{Output, Row, note};
 const POLL: Duration = Duration::from_millis(200);
 const HEARTBEAT_LIMIT: Duration = Duration::from_secs(60);
 
-/// What becomes of the regions of one database.
+/// The effect of the recovery on the regions of one database.
 #[derive(Default, Serialize)]
 struct Outcome {
     database: String,
@@ -44,16 +44,17 @@ fn outcomes(reply: &RecoverRegionsReply) -> Vec<Outcome> {
     for region in reply.regions.iter().filter(|region| !region.database.is_empty()) {
         let outcome = all.entry(&region.database).or_default();
         outcome.database.clone_from(&region.database);
-        *if region.survivor == 0 {
-            &mut outcome.emptied
+        if region.survivor == 0 {
+            outcome.emptied += 1;
         } else {
-            &mut outcome.from_replica
-        } += 1;
+            outcome.from_replica += 1;
+        }
     }
     all.into_values().collect()
 }
 
-/// Starts empty stores in place of those of this node that wait for their data and are given up now.
+/// Starts empty stores in place of this node's stores whose data is missing. If `named` is not empty, only
+/// the stores that it lists by name or id are replaced.
 async fn replace_missing_stores(layout: &Layout, pd: &Pd, named: &[String]) -> Result<()> {
     let mut waiting = layout.processes_of("flaredb-server");
     waiting.retain(|process| layout.missing_store(process).is_some());
@@ -71,7 +72,7 @@ async fn replace_missing_stores(layout: &Layout, pd: &Pd, named: &[String]) -> R
         layout.accept_loss(process)?;
     }
     crate::cluster::supervisor::wait_for(layout, &waiting).await?;
-    // Until its first heartbeat, a new store would count as lost too.
+    // Wait for each new store's first heartbeat. Until then, the recovery would count it as lost too.
     let is_unheard =
         |store: &StoreStatus| store.silent_s.is_none() && before.iter().all(|old| old.store != store.store);
     let heard = async {

@@ -1,4 +1,4 @@
-//! Zones of the name server, zone files in and out, and signed zones.
+//! `hearth dns`: dispatches the FlashDNS commands, and implements those for zone history and DNSSEC.
 
 mod import;
 mod key;
@@ -15,7 +15,7 @@ use super::Env;
 use crate::cli::{DenialChoice, Dns as Command, DnsZone, RollRole};
 use crate::output::{Row, note, print};
 
-/// Records of one change that are shown in a table; `--output json` shows all.
+/// Maximum number of records that a table lists for one change. `--output json` includes all of them.
 const MAX_SHOWN: usize = 4;
 
 pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
@@ -127,7 +127,7 @@ fn show_denial(env: &Env, denial: &Denial) -> Result<()> {
     env.out.one(denial, &fields)
 }
 
-/// The DS records as lines of a zone file, or in words why there are none.
+/// Prints the zone's DS records in zone file format, or a note that explains why there are none.
 fn show_ds(signed: &SignedZone) -> Result<()> {
     if signed.leaving {
         note("DNSSEC is being disabled: the parent zone should have no DS record for this zone");

@@ -1,4 +1,4 @@
-//! What happens in a project, line by line.
+//! `hearth events`: streams a project's VM and operation events, one per line.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -13,7 +13,7 @@ use time::macros::format_description;
 use super::Env;
 use crate::output::{Format, escape, note};
 
-/// Prints until somebody ends it, or nobody reads any more.
+/// Prints events until the command is interrupted or standard output is closed.
 pub(crate) async fn run(env: &Env, after: Option<String>) -> Result<()> {
     let project = env.context.project(env.global.project.as_ref())?;
     let mut events = env.plasmavmc().await?.events(&project, after);

@@ -1,4 +1,4 @@
-//! Files from the web.
+//! Downloads files over HTTP(S) from servers outside the cluster.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Seek, Write};
@@ -15,14 +15,13 @@ use reqwest::{Response, StatusCode};
 use crate::failure::fail;
 use crate::output::Progress;
 
-/// Attempts in a row that bring nothing before it is given up.
+/// A download fails after this many consecutive attempts without progress.
 const MAX_ATTEMPTS: u32 = 5;
 const CONNECT_LIMIT: Duration = Duration::from_secs(15);
-/// How long a server may be silent.
 const SILENCE: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// A file that was fetched. It goes with this value.
+/// A downloaded temporary file, which is deleted on drop.
 #[derive(Debug)]
 pub(super) struct Fetched(PathBuf);
 
@@ -34,13 +33,15 @@ impl Fetched {
 
 impl Drop for Fetched {
     fn drop(&mut self) {
-        // A file in the folder for temporary files: whoever cleans that up takes it.
+        // A failure is ignored, because the file is in the temporary directory, which the system cleans up.
         let _ = std::fs::remove_file(&self.0);
     }
 }
 
-/// Fetches a file into the folder for temporary files; a transfer that breaks goes on where it was. `checked`: its digest
-/// is compared afterwards, so that it may come over plain HTTP.
+/// Downloads a file into the temporary directory, resuming the transfer if it is interrupted.
+///
+/// Plain HTTP is allowed only if `has_checksum` is set, which means that the caller verifies the file's
+/// digest afterwards.
 pub(super) async fn fetch(url: &str, checked: bool) -> Result<Fetched> {
     if !(url.starts_with("https://") || (checked && url.starts_with("http://"))) {
         let hint = "use an https:// URL, or http:// together with --checksum, --sha256 or --sha512";
@@ -119,28 +120,28 @@ pub(super) async fn fetch_small(url: &str, max_bytes: usize) -> Result<Vec<u8>> 
 }
 
 fn client(https_only: bool) -> Result<reqwest::Client> {
-    // A redirection must not lead to where nobody knows who answers.
+    // `https_only` also applies to redirects, so a redirect cannot lead to an unauthenticated server.
     client_builder()
         .https_only(https_only)
         .build()
         .context("cannot set up the HTTP client")
 }
 
-/// For servers outside the cluster.
+/// Returns a client builder for servers outside the cluster.
 pub(super) fn client_builder() -> reqwest::ClientBuilder {
-    // Fails when there is one already, which is as good.
+    // This fails only if a provider is already installed, which is fine.
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
     reqwest::Client::builder()
         .connect_timeout(CONNECT_LIMIT)
         .read_timeout(SILENCE)
 }
 
-/// A weak tag says that two versions mean the same, not that their bytes are.
+/// Only a strong ETag can be used to resume: a weak one does not guarantee identical bytes.
 fn is_strong(tag: &HeaderValue) -> bool {
     !tag.as_bytes().starts_with(b"W/")
 }
 
-/// A server that has trouble may have none a moment later.
+/// Turns a 5xx response into an error, so that the request is retried.
 fn not_for_now(response: Response) -> reqwest::Result<Response> {
     if response.status().is_server_error() {
         return response.error_for_status();
@@ -148,7 +149,7 @@ fn not_for_now(response: Response) -> reqwest::Result<Response> {
     Ok(response)
 }
 
-/// Refuses what another attempt would not mend.
+/// Fails on any unsuccessful status. The caller does not retry these errors.
 fn accepted(url: &str, response: Response) -> Result<Response> {
     let status = response.status();
     if status.is_success() {
@@ -165,7 +166,7 @@ fn accepted(url: &str, response: Response) -> Result<Response> {
     ))
 }
 
-/// Writes what comes; the error that ended it early, if one did.
+/// Appends the response body to `file`. Returns the transfer error if the body ended early.
 async fn take(
     response: Response,
     file: &mut File,
@@ -198,22 +199,23 @@ mod tests {
 
     const WHOLE: &str = "0123456789";
 
-    /// Answers one request each with these texts, and gives the requests' heads back.
+    /// Starts a server that sends one of the responses to each request, in order. Returns its URL and a
+    /// thread that yields the request heads.
     fn server(answers: Vec<String>) -> (String, std::thread::JoinHandle<Vec<String>>) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}/image", listener.local_addr().unwrap());
         let heads = std::thread::spawn(move || {
-            let answer = |answer: String| {
+            let respond = |response: String| {
                 let (mut stream, _) = listener.accept().unwrap();
                 let lines = BufReader::new(stream.try_clone().unwrap()).lines();
                 let head: Vec<_> = lines
                     .map_while(Result::ok)
                     .take_while(|line| !line.is_empty())
                     .collect();
-                stream.write_all(answer.as_bytes()).unwrap();
+                stream.write_all(response.as_bytes()).unwrap();
                 head.join("\n")
             };
-            answers.into_iter().map(answer).collect()
+            answers.into_iter().map(respond).collect()
         });
         (url, heads)
     }

@@ -1,4 +1,4 @@
-//! Groups of VMs that are placed apart or together.
+//! `hearth group`: placement groups, whose VMs are scheduled on different nodes or on the same node.
 
 use anyhow::Result;
 use plasmavmc_client::types::{Group, GroupCreate, GroupRule};

@@ -1,4 +1,4 @@
-//! The files of `vm create --ssh-key` and `--user-data`.
+//! Reads and validates the files passed to `vm create --ssh-key` and `--user-data`.
 
 use std::path::{Path, PathBuf};
 
@@ -9,16 +9,16 @@ use plasmavmc_core::{Explain, Explanation, Limits, UserData, decode_text, parse_
 use crate::failure::fail;
 use crate::output::note;
 
-/// More than any valid file has, even in UTF-16.
+/// Larger than any valid file, even in UTF-16.
 const MAX_FILE_BYTES: u64 = 2 << 20;
 const SMALLEST_USER_DATA_LIMIT: usize = 32 << 10;
 
-/// The keys of all files, one `authorized_keys` line each.
+/// Returns the distinct keys of all files as `authorized_keys` lines.
 pub(super) fn ssh_keys(files: &[PathBuf]) -> Result<Vec<String>> {
     const WHAT: &str = "SSH key file";
     let mut lines = Vec::new();
     for file in files {
-        // The argument may be a secret, so it is not repeated.
+        // The argument may be a secret, so the error does not echo it.
         if !file.exists() && file.to_string_lossy().contains(" AAAA") {
             return Err(fail(
                 ErrorKind::InvalidArgument,
@@ -47,11 +47,12 @@ pub(super) fn ssh_keys(files: &[PathBuf]) -> Result<Vec<String>> {
     Ok(lines)
 }
 
-/// The value for the request's `user_data`.
+/// Reads a user data file and returns the value for the request's `user_data`.
 pub(super) fn user_data(file: &Path) -> Result<String> {
     const WHAT: &str = "user data file";
     let bytes = read(WHAT, file)?;
-    // Only the server knows its limit, so compressed data is unpacked no further than it has to be.
+    // Only the server knows its size limit. Try increasing limits, so that compressed data is decompressed no
+    // further than necessary.
     let data = UserData::from_bytes(&bytes, SMALLEST_USER_DATA_LIMIT)
         .or_else(|_| UserData::from_bytes(&bytes, Limits::default().max_user_data_bytes))
         .or_else(|_| UserData::from_bytes(&bytes, plasmavmc_core::MAX_USER_DATA_LIMIT))

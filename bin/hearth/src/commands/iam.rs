@@ -1,4 +1,5 @@
-//! Projects, service accounts, bindings, roles: thin over Aegis's client.
+//! `hearth iam`: dispatches the Aegis commands, and implements those for projects, service accounts, API
+//! keys, sessions, roles and role bindings.
 
 mod applications;
 mod clients;
@@ -51,7 +52,7 @@ impl Row for ServiceAccountView {
     }
 }
 
-/// A time span for people, in its largest unit.
+/// Formats a duration in whole minutes, hours or days.
 fn span(ms: u64) -> String {
     let minutes = ms / 60_000;
     match minutes {
@@ -156,7 +157,8 @@ pub(crate) async fn run(env: &Env, command: Iam) -> Result<()> {
     }
 }
 
-/// A client for one of a command's several requests, each of which needs an idempotency key of its own.
+/// Returns a client for one step of a command that sends several requests. Each step needs its own
+/// idempotency key.
 fn step(env: &Env, aegis: &AegisClient, name: &str) -> AegisClient {
     match &env.global.idempotency_key {
         Some(key) => aegis.with_idempotency_key(&format!("{key}-{name}")),

@@ -1,4 +1,4 @@
-//! `hearth inventory`: VMs in the JSON that Ansible expects of an inventory script.
+//! `hearth inventory`: lists VMs in the JSON format that Ansible expects from an inventory script.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -80,7 +80,7 @@ fn state(vm: &VmDetails) -> &'static str {
 }
 
 fn host_variables(vm: &VmDetails) -> Value {
-    // Ansible's JSON decoder gives keys such as `__ansible_vault` a meaning of their own.
+    // Ansible's JSON decoder treats keys such as `__ansible_vault` specially, so they are left out.
     let labels = vm.labels.iter().filter(|(key, _)| !key.starts_with("__ansible"));
     let labels: Map<_, _> = labels
         .map(|(key, value)| (key.to_owned(), literal(value)))

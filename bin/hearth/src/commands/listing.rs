@@ -1,4 +1,4 @@
-//! Lists a kind of resource in one project, or in all.
+//! Shared code for list commands, which cover either one project or all projects.
 
 use anyhow::Result;
 use hearth_types::{ErrorKind, Name};
@@ -9,7 +9,8 @@ use super::Env;
 use crate::cli::listing::Projects;
 use crate::output::{Row, note};
 
-/// Each item with its project.
+/// Calls `list` for each selected project and returns every item with its project's name. With
+/// `--all-projects`, inaccessible projects are skipped.
 pub(super) async fn collect<T>(
     env: &Env,
     projects: Projects,

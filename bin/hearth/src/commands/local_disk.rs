@@ -1,4 +1,4 @@
-//! Preparing the user's disk files for an upload.
+//! Prepares the user's disk files for upload.
 
 use std::path::{Path, PathBuf};
 
@@ -9,7 +9,8 @@ use tempfile::TempDir;
 
 use crate::failure::fail;
 
-/// A private directory for files as large as disks. `/tmp` is often in memory.
+/// Creates a private temporary directory for disk-sized files. Prefers `/var/tmp`, because `/tmp` is often in
+/// memory.
 pub(super) fn work_dir(parent: Option<&Path>) -> Result<TempDir> {
     let large =
         Some(Path::new("/var/tmp")).filter(|path| path.is_dir() && std::env::var_os("TMPDIR").is_none());
@@ -35,7 +36,8 @@ pub(super) fn refused(file: &Path, error: &ImportError) -> anyhow::Error {
     fail(kind, format!("cannot import `{}`: {why}", file.display()), hint)
 }
 
-/// One temporary file for a disk that is split or, with `compact`, very large and mostly holes.
+/// Converts a disk into a single temporary qcow2 file if it is split across files or, with `compact`, very
+/// large and mostly sparse. Returns `None` if the disk can be uploaded as it is.
 pub(super) async fn flattened(file: &Path, compact: bool) -> Result<Option<(PathBuf, TempDir)>> {
     if !plasmavmc_image::needs_flattening(file, compact) {
         return Ok(None);
@@ -55,7 +57,7 @@ pub(super) async fn flattened(file: &Path, compact: bool) -> Result<Option<(Path
 #[cfg(target_os = "linux")]
 pub(super) async fn until_terminated(work: impl Future<Output = Result<()>>) -> Result<()> {
     use tokio::signal::unix::{SignalKind, signal};
-    // Under `nohup`, SIGHUP (the lowest bit) is ignored, and must stay so.
+    // Under `nohup`, SIGHUP (the lowest bit of the mask) is ignored. Installing a handler would undo that.
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let ignored = status
         .lines()

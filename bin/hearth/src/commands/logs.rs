@@ -21,7 +21,8 @@ use crate::failure::fail;
 use crate::output::{Format, bytes, escape, note, print};
 
 const POLL: Duration = Duration::from_secs(1);
-/// Each poll repeats this much, because the processes' lines do not arrive in order.
+/// Each poll overlaps the previous one by this much, because lines from different processes arrive out of
+/// order.
 const OVERLAP_MS: u64 = 10_000;
 
 pub(crate) async fn run(env: &Env, data: &Path, args: Logs) -> Result<()> {
@@ -68,7 +69,8 @@ fn time_ms(time: &str) -> Option<u64> {
     u64::try_from(seconds).ok()?.checked_mul(1000)
 }
 
-/// The entries of `page` from `start` on that `seen` lacks. A line that was logged twice counts twice.
+/// Returns the entries of `page` that are not in `seen` and not older than `start`. Duplicates are counted,
+/// so a line that was logged twice is returned twice.
 fn unseen(seen: &[LogEntry], page: &[LogEntry], start: &str) -> Vec<LogEntry> {
     let mut counts: BTreeMap<&LogEntry, i64> = BTreeMap::new();
     seen.iter()
@@ -82,7 +84,7 @@ fn unseen(seen: &[LogEntry], page: &[LogEntry], start: &str) -> Vec<LogEntry> {
 }
 
 async fn fetch(env: &Env, probe: Option<&Probe>, query: &LogQuery) -> Result<LogPage> {
-    // A compute-only node reads no other node's logs with its own certificate.
+    // A compute-only node's certificate cannot read other nodes' logs, so such a query goes to the monitor.
     let is_elsewhere = |probe: &Probe| {
         probe.is_compute_only()
             && query
@@ -99,7 +101,7 @@ async fn fetch(env: &Env, probe: Option<&Probe>, query: &LogQuery) -> Result<Log
     }
 }
 
-/// One line for each entry: JSON for programs.
+/// Prints one line per entry: text for the table format, and JSON otherwise.
 fn show(env: &Env, entries: &[LogEntry]) -> Result<()> {
     let line = |entry: &LogEntry| match env.out.format {
         Format::Table => Ok(escape(&format!(

@@ -1,4 +1,4 @@
-//! `hearth node maintenance`.
+//! `hearth node maintenance`: moves a node's VMs away for maintenance and returns them afterwards.
 
 use std::time::{Duration, Instant};
 
@@ -32,6 +32,8 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, command: NodeMaintenan
     }
 }
 
+/// If `--wait` is in effect, polls until the node's VMs have migrated back. Returns the latest maintenance
+/// status.
 pub(super) async fn returned(
     client: &PlasmaClient,
     name: &Name,

@@ -1,4 +1,4 @@
-//! `hearth man`.
+//! `hearth man`: generates the man pages.
 
 use std::path::Path;
 

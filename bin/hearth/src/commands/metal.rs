@@ -1,4 +1,4 @@
-//! Machines that have no system yet.
+//! `hearth metal`: discovers, approves and installs bare-metal machines that have no operating system yet.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -19,7 +19,7 @@ use crate::cluster::metal;
 use crate::failure::fail;
 use crate::output::{Row, escape_lines, note, print};
 
-/// Pause between two looks at machines that install.
+/// How often `watch` polls the machines.
 const LOOK: Duration = Duration::from_secs(1);
 
 impl Row for MetalMachine {
@@ -122,8 +122,9 @@ pub(crate) async fn run(env: &Env, data: &Path, command: Command) -> Result<()> 
     }
 }
 
-/// Prints each report as it comes.
+/// Prints installation log entries and state changes until all watched machines have joined the cluster.
 async fn watch(env: &Env, only: Option<&Mac>) -> Result<()> {
+    // For each machine: the last state and the number of the last log entry that were printed.
     let mut states: BTreeMap<Mac, (MetalState, u64)> = BTreeMap::new();
     loop {
         // A new client each time, because the access token may expire during an installation.
@@ -177,7 +178,7 @@ struct MachineWithSetup<'a> {
     setup: &'a MetalSetup,
 }
 
-/// The settings that differ from the default.
+/// Returns the output fields for the layout settings that differ from the default.
 fn layout_rows(layout: &Layout) -> Vec<(&'static str, String)> {
     let level = layout.data_level().map(|level| format!(" ({level})"));
     let mode = (!layout.bond.is_empty()).then(|| format!(" ({})", layout.bond_mode.unwrap_or_default()));

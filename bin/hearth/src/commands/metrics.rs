@@ -1,7 +1,7 @@
-//! The platform's metrics, as the machines' recorders have kept them in the database.
+//! `hearth metrics`: shows the platform's metrics, which each node's recorder stores in FlareDB.
 
 use anyhow::Result;
-use flaredb_client::{Raw, metrics as kept};
+use flaredb_client::{Raw, metrics};
 use hearth_service::tls::Identity;
 use hearth_types::ErrorKind;
 use serde::Serialize;
@@ -12,15 +12,15 @@ use crate::cluster::layout::Layout;
 use crate::failure::fail;
 use crate::output::Row;
 
-/// Signs of a course.
+/// Width of a sparkline, in characters.
 const COLUMNS: usize = 24;
 const LEVELS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 
 pub(crate) async fn run(env: &Env, command: Metrics) -> Result<()> {
     let layout = Layout::load(&data_dir(&env.global))?;
     let identity = Identity::load(&layout.tls("metrics"))?;
-    let raw = Raw::open(&layout.placement_drivers(), Some(identity), kept::KEYSPACE).await?;
-    let names = kept::names(&raw).await?;
+    let raw = Raw::open(&layout.placement_drivers(), Some(identity), metrics::KEYSPACE).await?;
+    let names = metrics::names(&raw).await?;
     let Some(metric) = command.name else {
         let known = names.into_iter().map(|(name, meaning)| Known {
             name,
@@ -38,9 +38,9 @@ pub(crate) async fn run(env: &Env, command: Metrics) -> Result<()> {
     };
     let now_ms = hearth_service::clock::now_ms();
     let since_ms = now_ms.saturating_sub(command.since.saturating_mul(1_000));
-    // What only grows says little by itself: people see how fast.
+    // A cumulative value says little by itself, so the table shows its rate.
     let grows = matches!(meaning.kind.as_str(), "counter" | "histogram");
-    let found = kept::course(&raw, &metric, since_ms).await?;
+    let found = metrics::course(&raw, &metric, since_ms).await?;
     let series = found.into_iter().map(|(labels, samples)| {
         let shown = if grows { rates(&samples) } else { samples.clone() };
         Series {
@@ -71,9 +71,9 @@ impl Row for Known {
 #[derive(Debug, Serialize)]
 struct Series {
     labels: String,
-    /// Milliseconds since 1970, and the value as it was shown.
+    /// The recorded samples: Unix time in milliseconds, and the raw value.
     samples: Vec<(u64, f64)>,
-    /// What people see.
+    /// The values for the table: rates for cumulative metrics, otherwise the raw values.
     #[serde(skip)]
     values: Vec<f64>,
     #[serde(skip)]
@@ -104,7 +104,8 @@ fn number(value: Option<f64>) -> String {
     }
 }
 
-/// How much a value grew in a second, between each two samples. A process that began anew begins at nothing.
+/// Returns the per-second rate between consecutive samples. A decrease means that the process restarted and
+/// the counter began again at zero.
 fn rates(samples: &[(u64, f64)]) -> Vec<(u64, f64)> {
     let pairs = samples.iter().zip(samples.iter().skip(1));
     let rates = pairs.filter(|((before, _), (at, _))| at > before);
@@ -116,7 +117,8 @@ fn rates(samples: &[(u64, f64)]) -> Vec<(u64, f64)> {
         .collect()
 }
 
-/// The values from the earliest time to the latest as a row of signs; blank where there are none.
+/// Draws the samples between `since_ms` and `now_ms` as a sparkline. Each column shows the mean of its
+/// samples, or is blank if it has none.
 pub(super) fn course(samples: &[(u64, f64)], since_ms: u64, now_ms: u64) -> String {
     let mut columns = [(0.0, 0_u32); COLUMNS];
     let span = now_ms.saturating_sub(since_ms).max(1);
@@ -141,7 +143,7 @@ pub(super) fn course(samples: &[(u64, f64)], since_ms: u64, now_ms: u64) -> Stri
         let level = (part * (LEVELS.len() - 1) as f64).round();
         let reached = (0_u32..)
             .zip(LEVELS)
-            .take_while(|(at, _)| f64::from(*at) <= level);
+            .take_while(|(index, _)| f64::from(*index) <= level);
         reached.last().map_or(' ', |(_, sign)| sign)
     };
     means.map(sign).iter().collect()

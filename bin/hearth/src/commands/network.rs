@@ -1,4 +1,4 @@
-//! Networks of a project's own.
+//! `hearth network`: a project's private networks.
 
 use anyhow::Result;
 use plasmavmc_client::networks::{NetworkConfig, NetworkDetails, NetworkUpdate};

@@ -1,4 +1,4 @@
-//! `hearth network trace`.
+//! Prints the result of `hearth network trace`.
 
 use anyhow::Result;
 use plasmavmc_client::trace::{Trace, TraceStep};

@@ -1,4 +1,4 @@
-//! `hearth vm nic`.
+//! `hearth vm nic`: manages a VM's network interfaces.
 
 use anyhow::Result;
 use hearth_types::Name;
@@ -49,7 +49,7 @@ impl Row for Nic {
     }
 }
 
-/// The rows of `hearth vm show`.
+/// Returns one `hearth vm show` field per NIC.
 pub(super) fn rows(nics: &[Nic]) -> impl Iterator<Item = (&'static str, String)> {
     nics.iter().map(|nic| {
         (

@@ -1,4 +1,4 @@
-//! The machines that guests run on.
+//! `hearth node`: lists, labels, cordons and drains the hosts that run VMs, and creates join tokens.
 
 use std::time::{Duration, Instant};
 
@@ -26,10 +26,10 @@ const ROLES_TIMEOUT: Duration = Duration::from_secs(3);
 struct NodeWithRoles {
     #[serde(flatten, serialize_with = "crate::output::unknown::flattened")]
     node: Node,
-    /// Empty where Kindling does not respond, as in a cluster on one machine.
+    /// Empty if Kindling does not respond, as in a single-node cluster.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     roles: Vec<String>,
-    /// Only when one node is shown.
+    /// Set only by `hearth node show`.
     #[serde(skip_serializing_if = "Option::is_none")]
     host: Option<NodeHost>,
 }
@@ -199,7 +199,8 @@ impl Row for NodeVm {
     }
 }
 
-/// Begins, and shows what is left; with `--wait` until only those are left that cannot leave.
+/// Starts draining a node and lists the VMs that are still on it. With `--wait`, it first waits until only
+/// VMs that cannot migrate remain, and fails if there are any.
 pub(super) async fn drain(env: &Env, client: &PlasmaClient, name: &Name, wait: &Wait) -> Result<()> {
     let change = NodeUpdate {
         draining: Some(true),

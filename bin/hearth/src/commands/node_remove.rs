@@ -1,4 +1,5 @@
-//! `hearth node remove`.
+//! `hearth node remove`: cordons a node, removes its machine from the cluster through Kindling, and deletes
+//! its PlasmaVMC record.
 
 use std::time::{Duration, Instant};
 
@@ -15,18 +16,19 @@ use crate::output::{Progress, bytes, note};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a request is repeated after its first failure.
+/// How long a request is retried after its first failure.
 const FAILOVER_LIMIT: Duration = Duration::from_secs(60);
-/// How long the agent session of a removed machine may last.
+/// How long to wait for the agent session of a removed machine to end.
 const SESSION_LIMIT: Duration = Duration::from_secs(90);
 
-/// What PlasmaVMC has on a cordoned node.
+/// What PlasmaVMC knows about the node that was cordoned.
 struct Cordoned {
     is_registered: bool,
     has_disks: bool,
 }
 
-/// Every request makes its own client, because the access token may expire during the drain.
+/// Removes the node. Every request creates its own client, because the access token may expire during the
+/// removal.
 pub(super) async fn run(env: &Env, name: &Name, force: bool) -> Result<()> {
     let node = retry_during_failover(|| cordon(env, name, force)).await?;
     let machine = retry_during_failover(|| find_machine(env, name)).await?;
@@ -86,7 +88,7 @@ async fn cordon(env: &Env, name: &Name, force: bool) -> Result<Cordoned> {
             ));
         }
         Ok(node) => Some(node),
-        // Its agent has never registered.
+        // The node's agent has never registered.
         Err(error) if error.is_not_found() => None,
         Err(error) => return Err(error.into()),
     };
@@ -108,7 +110,8 @@ async fn cordon(env: &Env, name: &Name, force: bool) -> Result<Cordoned> {
     })
 }
 
-/// What a node's trash keeps although no user has deleted it, in the projects that the caller may see.
+/// Returns the disks in a node's trash that were superseded, rather than deleted by a user, and so never
+/// expire. Only projects that the caller can access are searched.
 async fn superseded_disks(env: &Env, client: &PlasmaClient, node: &Name) -> Result<Vec<String>> {
     let mut names = Vec::new();
     for project in env.context.aegis().await?.projects().await? {
@@ -126,7 +129,7 @@ async fn superseded_disks(env: &Env, client: &PlasmaClient, node: &Name) -> Resu
     Ok(names)
 }
 
-/// `None` also if the caller may not list machines.
+/// Returns the node's machine, or `None` if there is none or the caller may not list machines.
 async fn find_machine(env: &Env, name: &Name) -> Result<Option<MachineDetails>> {
     let machines = env.context.kindling().await?.machine_details().await;
     match machines.map_err(anyhow::Error::from) {
@@ -138,7 +141,8 @@ async fn find_machine(env: &Env, name: &Name) -> Result<Option<MachineDetails>> 
 
 async fn remove_machine(env: &Env, name: &Name) -> Result<()> {
     match env.context.kindling().await?.remove_machine(name).await {
-        // Release 2da93797 also responds with 404 if it misses the Chainfire member, before it has revoked the certificates.
+        // Release 2da93797 also responds with 404 if it cannot find the Chainfire member, and has then not
+        // revoked the certificates yet. So a 404 counts as success only if the machine is no longer listed.
         Err(error)
             if error.kind() == Some(ErrorKind::NotFound) && find_machine(env, name).await?.is_some() =>
         {
@@ -152,7 +156,8 @@ async fn remove_machine(env: &Env, name: &Name) -> Result<()> {
     }
 }
 
-/// Deletes the node's record, so that the next machine of that name is not cordoned.
+/// Deletes the node's record once its agent has disconnected, so that the next machine with that name does
+/// not start out cordoned.
 async fn forget(env: &Env, name: &Name) -> Result<()> {
     let begin = Instant::now();
     let is_ready = async || Ok(env.plasmavmc().await?.get_node(name).await?.state == NodeState::Ready);
@@ -178,7 +183,8 @@ fn is_outage(error: &anyhow::Error) -> bool {
     )
 }
 
-/// Repeats a request while the cluster is unavailable: the leaving machine may lead Chainfire and the placement driver.
+/// Retries a request while the cluster is unavailable. The machine being removed may be the leader of
+/// Chainfire or of the placement drivers.
 async fn retry_during_failover<T>(request: impl AsyncFn() -> Result<T>) -> Result<T> {
     let mut first_failure = None;
     loop {

@@ -1,4 +1,4 @@
-//! `hearth notification`.
+//! `hearth notification`: manages notification targets and silences.
 
 use std::time::Duration;
 

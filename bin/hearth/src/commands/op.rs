@@ -1,4 +1,4 @@
-//! Operations: what was asked of VMs, and what became of it.
+//! `hearth op`: lists, shows, cancels and waits for long-running operations.
 
 use std::time::{Duration, Instant};
 
@@ -13,9 +13,9 @@ use crate::failure::fail;
 use crate::output::{Progress, Row};
 
 const LOOK: Duration = Duration::from_millis(250);
-/// Trouble that lasts so long is reported; the node goes on trying.
+/// Waiting fails once a running operation has reported an error for this long. The node keeps retrying.
 const TROUBLE_FOR: Duration = Duration::from_secs(10);
-/// Most operations that a listing shows.
+/// Maximum number of operations in a listing.
 const LIST_LIMIT: usize = 20_000;
 
 impl Row for Operation {
@@ -75,7 +75,8 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
     }
 }
 
-/// An operation with its project, or else one of the cluster.
+/// Looks up an operation in the project, then among the cluster's operations. The returned project is `None`
+/// for a cluster operation.
 async fn find<'a>(
     client: &PlasmaClient,
     project: &'a Name,
@@ -120,7 +121,8 @@ fn show(env: &Env, operation: &Operation) -> Result<()> {
     env.out.one(operation, &people)
 }
 
-/// Until an operation is done. Losing the connection meanwhile loses nothing.
+/// Polls an operation until it is done, and keeps polling while PlasmaVMC is unavailable. Fails if the
+/// operation fails, reports an error for longer than `TROUBLE_FOR`, or is still running after `limit`.
 pub(crate) async fn wait(
     client: &PlasmaClient,
     project: &Name,

@@ -1,4 +1,5 @@
-//! Orphans: VMs, volumes and databases that are newer than the backup that Chainfire was restored from.
+//! `hearth orphan`: lists, adopts and deletes orphans. An orphan is a VM, volume or database that has no
+//! record because it is newer than the backup that Chainfire was restored from.
 
 use anyhow::Result;
 use flaredb_client::Pd;
@@ -61,8 +62,8 @@ impl Row for Item {
                 ("database", project, None, bytes(database.used_bytes))
             }
             Item::Compute(orphan) => {
-                let gone = if orphan.project_exists { "" } else { " (gone)" };
-                let project = orphan.project.as_ref().map(|name| format!("{name}{gone}"));
+                let suffix = if orphan.project_exists { "" } else { " (gone)" };
+                let project = orphan.project.as_ref().map(|name| format!("{name}{suffix}"));
                 let kind = if orphan.kind == OrphanKind::Vm {
                     "vm"
                 } else {
@@ -100,7 +101,7 @@ fn details(orphan: &Orphan) -> String {
 }
 
 pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
-    // PlasmaVMC first: it refuses everybody but administrators.
+    // Query PlasmaVMC first, because it rejects callers who are not administrators.
     let client = env.plasmavmc().await?;
     let listed = client.list_orphans().await?;
     let mut items: Vec<Item> = listed.items.into_iter().map(Item::Compute).collect();
@@ -150,7 +151,8 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
     }
 }
 
-/// The project on the command line. `HEARTH_PROJECT` is a habit of the shell, and must not hand one tenant's data to another.
+/// Returns the project given with `--project`. `HEARTH_PROJECT` is ignored, because a variable left in the
+/// shell must not hand one tenant's data to another.
 fn named_project(env: &Env) -> Option<Name> {
     env.global.project_flag().cloned()
 }

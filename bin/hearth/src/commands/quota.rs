@@ -1,4 +1,7 @@
-//! `hearth quota`. PlasmaVMC stores a project's own limits of VMs, volumes and addresses, and Aegis all others.
+//! `hearth quota`: shows and sets project quotas and the default quota.
+//!
+//! PlasmaVMC stores a project's own limits on VMs, volumes and addresses. Aegis stores all other limits, and
+//! the defaults.
 
 use anyhow::Result;
 use hearth_types::{ErrorKind, Name};
@@ -15,7 +18,7 @@ use crate::output::{bytes, note};
 
 type Settings = [(Kind, QuotaSetting)];
 
-/// All quotas of a project. The first two are absent without PlasmaVMC.
+/// All quotas of a project. `compute` and `network` are `None` in a cluster without PlasmaVMC.
 #[derive(Serialize)]
 struct Quotas<'a> {
     #[serde(flatten, serialize_with = "crate::output::unknown::flattened")]
@@ -43,6 +46,7 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
     print(env, &defaults, &lines)
 }
 
+/// Applies the settings, if any, to the current project, and prints its quotas.
 async fn of_project(env: &Env, settings: &Settings) -> Result<()> {
     let project = env.context.project(env.global.project.as_ref())?;
     let is_compute = |(kind, _): &(Kind, QuotaSetting)| kind.info().limit_route.is_some();
@@ -50,11 +54,13 @@ async fn of_project(env: &Env, settings: &Settings) -> Result<()> {
     if settings.iter().any(is_compute) {
         compute = Some(in_plasmavmc(env, &project, settings).await?);
     }
+    // Aegis receives every setting except the numeric limits that PlasmaVMC has just stored.
     let mut rest = settings.to_vec();
-    rest.retain(|one| !(is_compute(one) && matches!(one.1, QuotaSetting::Own(Limit(Some(_))))));
+    rest.retain(|setting| !(is_compute(setting) && matches!(setting.1, QuotaSetting::Own(Limit(Some(_))))));
     let all = match in_aegis(env, Some(&project), &rest).await {
         Ok(all) => Ok(all),
-        // An older server has no default quota to be exempt from.
+        // Tolerate the error if there was nothing to change in Aegis, or if the server is too old to have a
+        // default quota that the project could be exempted from. PlasmaVMC's limits are still shown.
         Err(error) if rest.is_empty() || (rest.iter().all(is_compute) && is_not_found(&error)) => Err(error),
         Err(error) => return Err(error),
     };
@@ -99,7 +105,8 @@ fn is_not_found(error: &anyhow::Error) -> bool {
     )
 }
 
-/// Applies the settings, if any, to a project or to the default quota.
+/// Applies the settings, if any, to a project or, without one, to the default quota. Returns the resulting
+/// quotas.
 async fn in_aegis(env: &Env, project: Option<&Name>, settings: &Settings) -> Result<ResourceQuotas> {
     let aegis = env.context.aegis().await?;
     if settings.is_empty() {
@@ -117,7 +124,7 @@ async fn in_aegis(env: &Env, project: Option<&Name>, settings: &Settings) -> Res
     Ok(aegis.update_quotas(project, &update).await?)
 }
 
-/// Applies those of the settings that PlasmaVMC stores.
+/// Applies the settings that PlasmaVMC stores, and returns the resulting quotas.
 async fn in_plasmavmc(env: &Env, project: &Name, settings: &Settings) -> Result<(Quota, NetworkQuota)> {
     let client = env.plasmavmc().await?;
     let mut quota = client.get_quota(project).await?;
@@ -147,7 +154,7 @@ async fn in_plasmavmc(env: &Env, project: &Name, settings: &Settings) -> Result<
         }
     }
     if addresses != network.limits {
-        // An idempotency key belongs to one request.
+        // This is a second request, so it needs its own idempotency key.
         let key = env.global.idempotency_key.as_ref();
         let second = key.map(|key| client.with_idempotency_key(&format!("{key}-network")));
         network = second
@@ -162,7 +169,7 @@ async fn in_plasmavmc(env: &Env, project: &Name, settings: &Settings) -> Result<
     Ok((quota, network))
 }
 
-/// What PlasmaVMC alone can tell.
+/// Builds the quota list from PlasmaVMC's data alone, for when the request to Aegis failed.
 fn own_limits((quota, network): &(Quota, NetworkQuota)) -> [ResourceQuota; 8] {
     let size = |kind, used, limit| {
         let mut resource = ResourceQuota::new(kind, &Limits::default(), Some(used));

@@ -1,4 +1,5 @@
-//! `hearth vm replication`.
+//! `hearth vm replication`: periodic replication of a VM's disks to another node, and failover to the
+//! replica.
 
 use std::time::{Duration, Instant};
 
@@ -15,7 +16,7 @@ use crate::failure::fail;
 use crate::output::{Progress, Row, bytes, note};
 use crate::vm_wait::POLL;
 
-/// Most VMs that a listing looks at.
+/// Maximum number of VMs that a listing examines.
 const LIST_LIMIT: usize = 100_000;
 
 #[derive(Serialize)]

@@ -1,4 +1,5 @@
-//! Organisations, folders, guard-rails, boundaries; questions about rights. Thin over Aegis's client.
+//! The `hearth iam` commands for authorization: organisations, folders, deny policies, permission boundaries
+//! and permission queries.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -17,7 +18,7 @@ use crate::cli::iam::{Boundary, Deny, Folder, Iam, Organisation, Place, When};
 use crate::failure::fail;
 use crate::output::{Row, note};
 
-/// Largest file of changes that is read, in bytes.
+/// Maximum size of the file of changes for `hearth iam simulate`.
 const MAX_FILE: u64 = 64 * 1024;
 
 impl Row for OrganisationView {
@@ -66,7 +67,7 @@ impl Row for Difference {
     }
 }
 
-/// One found thing on a line of its own.
+/// One result of a permission query, printed as a row.
 #[derive(Serialize)]
 #[serde(transparent)]
 struct Item(String);
@@ -78,7 +79,7 @@ impl Row for Item {
     }
 }
 
-/// A condition for people: as JSON, since that is also how it is written.
+/// Formats a condition as JSON, which is also the syntax in which it is written.
 pub(super) fn condition_text(condition: Option<&Condition>) -> String {
     condition
         .map(|condition| serde_json::to_string(condition).unwrap_or_default())
@@ -89,6 +90,7 @@ fn wrong(message: String, hint: &str) -> anyhow::Error {
     fail(ErrorKind::InvalidArgument, message, hint)
 }
 
+/// Parses `HH:MM` into minutes since midnight.
 fn minutes(text: &str) -> Option<u16> {
     let (hour, minute) = text.split_once(':')?;
     let hour: u16 = hour.parse().ok()?;
@@ -106,7 +108,7 @@ fn tags(pairs: &[String]) -> Result<BTreeMap<String, String>> {
     pairs.iter().map(pair).collect()
 }
 
-/// The condition that was typed; `None` when nothing was.
+/// Builds a condition from the command-line options. Returns `None` if none was given.
 pub(super) fn condition(when: When) -> Result<Option<Condition>> {
     let hours = match when.hours.as_deref() {
         None => None,
@@ -139,7 +141,7 @@ pub(super) fn condition(when: When) -> Result<Option<Condition>> {
     Ok((!condition.is_empty()).then_some(condition))
 }
 
-/// The place that was typed, or else the project in use.
+/// Returns the scope from the command line, defaulting to the current project.
 pub(super) fn place(env: &Env, place: Place) -> Result<String> {
     match place.on {
         Some(on) => Ok(on),
@@ -150,17 +152,19 @@ pub(super) fn place(env: &Env, place: Place) -> Result<String> {
     }
 }
 
-fn given(given: &crate::cli::iam::Given) -> Given {
+/// Returns the request attributes (time, source address, MFA age) that a query assumes when it evaluates
+/// conditions.
+fn given(args: &crate::cli::iam::Given) -> Given {
     Given {
-        time_s: given.at,
-        source: given.source,
-        mfa_age_s: given.mfa_age,
+        time_s: args.at,
+        source: args.source,
+        mfa_age_s: args.mfa_age,
         ..Given::default()
     }
 }
 
-fn found(env: &Env, found: Found) -> Result<()> {
-    let items: Vec<Item> = found.items.into_iter().map(Item).collect();
+fn found(env: &Env, results: Found) -> Result<()> {
+    let items: Vec<Item> = results.items.into_iter().map(Item).collect();
     env.out.list(&items)
 }
 

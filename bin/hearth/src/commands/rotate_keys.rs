@@ -1,4 +1,4 @@
-//! `hearth cluster rotate-keys`: starts the rotation, which Aegis carries out, and follows it.
+//! `hearth cluster rotate-keys`: starts a key rotation, which Aegis carries out, and shows its progress.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ use crate::failure::fail;
 use crate::output::{Progress, note};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// How long the command waits without progress.
+/// The command stops waiting when the rotation has made no progress for this long.
 const STALL_LIMIT: Duration = Duration::from_secs(300);
 const QUESTION: &str = "All access tokens and database certificates become invalid, clients need the new CA certificate, and \
     earlier releases no longer start. Keep removed machines off the network, and pause cluster backups to targets that they \
@@ -38,7 +38,8 @@ fn describe(status: &RotationStatus) -> String {
     }
 }
 
-/// The new signing key invalidates this command's own access token.
+/// Fetches the rotation's status. The new signing key invalidates this command's own access token, so an
+/// authentication failure is retried once with a new token.
 async fn poll(env: &Env) -> Result<RotationStatus> {
     match env.context.aegis().await?.key_rotation().await {
         Err(ClientError::Api {

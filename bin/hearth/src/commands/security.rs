@@ -1,4 +1,4 @@
-//! Security groups.
+//! `hearth security-group`: manages security groups and their rules.
 
 use anyhow::Result;
 use plasmavmc_client::types::{SecurityGroup, SecurityGroupCreate, SecurityRule, SecurityRulesChange};
@@ -19,7 +19,7 @@ impl Row for SecurityGroup {
     }
 }
 
-/// The rules of one direction, for people.
+/// Formats the rules of one direction for display.
 fn side(group: &SecurityGroup, direction: &str, word: &str) -> String {
     let rules = group.rules.iter().filter(|rule| rule.direction == direction);
     let texts: Vec<String> = rules
@@ -32,7 +32,7 @@ fn side(group: &SecurityGroup, direction: &str, word: &str) -> String {
     }
 }
 
-/// Each traffic with each other side; without one, with anyone.
+/// Builds one rule for each combination of traffic and peer. Without a peer, a rule applies to `anyone`.
 fn rules(asked: &Rules) -> Vec<SecurityRule> {
     let pairs = |direction: &str, traffics: &[String], peers: &[String]| -> Vec<SecurityRule> {
         let anyone = ["anyone".to_owned()];

@@ -16,7 +16,7 @@ use crate::context::{
 use crate::failure::fail;
 use crate::output::note;
 
-/// Most seconds since a person's sign-in when they are asked for a fresh one.
+/// The `max_age` for a repeated sign-in: the user must have authenticated within this many seconds.
 const FRESH_S: u64 = 5 * 60;
 
 pub(crate) async fn login(env: &Env, login: Login) -> Result<()> {
@@ -24,7 +24,8 @@ pub(crate) async fn login(env: &Env, login: Login) -> Result<()> {
         Some(url) => new_context(url, &login).await?,
         None => (env.context.settings()?, None),
     };
-    // What is known about the context's previous cluster stays until the sign-in has succeeded.
+    // Do not use or overwrite what is saved about the context's previous cluster until the sign-in has
+    // succeeded.
     let aegis = match &login.url {
         Some(_) => AegisClient::new(&settings.aegis, &settings.ca)?,
         None => env.context.anonymous(&settings).await?,
@@ -80,7 +81,7 @@ fn suggest_project(env: &Env, who: &WhoAmI) -> Result<()> {
     Ok(())
 }
 
-/// The context for the cluster at `url`: its API address, or Aegis's own port.
+/// Builds the context settings for the cluster at `url`, which is either its API address or Aegis's own port.
 async fn new_context(url: &str, login: &Login) -> Result<(Settings, Option<Discovery>)> {
     let ca = match &login.ca {
         Some(ca) => std::path::absolute(ca).context("invalid path of the CA certificate")?,
@@ -88,7 +89,7 @@ async fn new_context(url: &str, login: &Login) -> Result<(Settings, Option<Disco
     };
     let url = base_url(url)?;
     let discovery = discover(&url, &ca).await?;
-    // Stored explicitly, so that the first release's CLI can use the context too.
+    // The service URLs are stored explicitly, so that the first release's CLI can use the context too.
     let behind_api = |service: Service| discovery.as_ref().map(|_| service.behind(&url));
     let plasmavmc = login.vm_url.clone().or_else(|| behind_api(Service::PlasmaVmc));
     let settings = Settings {
@@ -114,13 +115,14 @@ fn password(login: &Login) -> Result<String> {
     ))
 }
 
-/// Aegis, with a token that creates long-lived credentials.
+/// Returns an Aegis client whose token may create long-lived credentials.
 pub(crate) async fn aegis_for_credentials(env: &Env) -> Result<AegisClient> {
     let token = credentials_token(env, iam_client::CREDENTIALS_AUDIENCE).await?;
     env.context.aegis_with_token(&token).await
 }
 
-/// A token for an audience that creates credentials. Asks the user to sign in again if the session is too old for that.
+/// Returns a token for `audience` that may create credentials. Prompts the user to sign in again if the
+/// session is too old for that.
 pub(crate) async fn credentials_token(env: &Env, audience: &str) -> Result<String> {
     if let Some(token) = env.context.credentials_token(audience).await? {
         return Ok(token);
@@ -149,7 +151,8 @@ pub(crate) async fn credentials_token(env: &Env, audience: &str) -> Result<Strin
     env.context.credentials_token(audience).await?.context(too_old)
 }
 
-/// RFC 8628: the person approves in a browser, we ask until they have.
+/// Signs in with the device authorization grant (RFC 8628): polls until the user has approved the request in
+/// a browser.
 async fn device(aegis: &AegisClient, max_age: Option<u64>) -> Result<TokenResponse> {
     let begin = aegis.device_begin(max_age).await?;
     note(format!(
@@ -175,7 +178,7 @@ pub(crate) async fn logout(context: &Context) -> Result<()> {
         note("you are not signed in");
         return Ok(());
     };
-    // Forgotten here first: a server that cannot be reached does not keep the user signed in.
+    // Delete the local session first, so that an unreachable server cannot keep the user signed in.
     context.save(&settings)?;
     if let Some(token) = &session.refresh_token {
         context

@@ -1,4 +1,4 @@
-//! Text that users supply in a file or on standard input.
+//! Reads input that users supply in a file or on standard input, with a size limit.
 
 use std::fs::File;
 use std::io::Read;
@@ -10,10 +10,10 @@ use plasmavmc_core::Explanation;
 
 use super::guest_data::refused;
 
-/// More than any key, certificate or password has, even in UTF-16.
+/// The default size limit: larger than any key, certificate or password, even in UTF-16.
 const SMALL_BYTES: u64 = 2 << 20;
 
-/// `-` is standard input.
+/// Reads `file`, or standard input if it is `-`. `what` describes the file in error messages.
 pub(crate) fn bytes(what: &str, file: &Path, max_bytes: u64) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     let mut read = |source: &mut dyn Read| source.take(max_bytes + 1).read_to_end(&mut bytes);
@@ -53,7 +53,8 @@ pub(crate) fn read(what: &str, file: &Path) -> Result<String> {
     read_up_to(what, file, SMALL_BYTES)
 }
 
-/// For formats that are ASCII apart from their comments, which may have any encoding.
+/// Reads text, tolerating invalid bytes. Meant for formats that are ASCII except for their comments, which
+/// may have any encoding.
 pub(crate) fn read_lossy(what: &str, file: &Path, max_bytes: u64) -> Result<String> {
     hearth_text::decode_lossy(&bytes(what, file, max_bytes)?).map_err(|error| refused(what, file, error))
 }

@@ -1,4 +1,4 @@
-//! `hearth trash`.
+//! `hearth trash`: lists, restores and purges deleted VMs and volumes, and superseded disks.
 
 use anyhow::Result;
 use hearth_types::{ErrorKind, Name};

@@ -1,4 +1,5 @@
-//! Whom the cluster trusts: its certificate authority, and other issuers.
+//! The `hearth iam` commands that manage trust: CA rotation, token issuer URLs, and links to external
+//! identities.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +13,7 @@ use super::session::aegis_for_credentials;
 use crate::cli::iam::{Authority, Force, Issuer, Link, Linked};
 use crate::output::{Progress, Row, note, print};
 
-/// How long a step waits for processes that are behind.
+/// How long a CA rotation step waits for processes that it would otherwise lock out.
 const CATCH_UP: Duration = Duration::from_secs(120);
 const LOOK: Duration = Duration::from_secs(1);
 
@@ -73,7 +74,8 @@ pub(super) async fn authority(env: &Env, command: Authority) -> Result<()> {
         ),
     };
     if step == AuthorityStep::Activate && !force && aegis.authorities().await?.bundle.next.is_some() {
-        // Until its first report, Aegis does not know that a process would be locked out.
+        // Aegis learns that a process would be locked out only from that process's first report, so give
+        // newly started processes time to send one.
         let mut progress = Progress::new();
         progress.show("waiting for processes that have just started");
         tokio::time::sleep(FIRST_REPORT).await;
@@ -101,7 +103,8 @@ async fn show(env: &Env, aegis: &AegisClient) -> Result<()> {
     env.out.one(&all, &people)
 }
 
-/// Whoever is still behind at the limit, Aegis's refusal names.
+/// Waits until no process is behind. A timeout is not an error here: Aegis then rejects the step and names
+/// the processes.
 async fn wait_for_all(env: &Env) -> Result<()> {
     let begin = Instant::now();
     let mut progress = Progress::new();

@@ -1,4 +1,4 @@
-//! A VM's screen.
+//! `hearth vm vnc`: forwards a local port to a VM's VNC server.
 
 use std::net::Ipv4Addr;
 
@@ -10,7 +10,8 @@ use tokio::net::TcpListener;
 
 use crate::output::print;
 
-/// One viewer: everybody on this computer can reach the port, so it is open no longer than it must be.
+/// Serves a single viewer. Every user of this computer can reach the port, so it is closed as soon as that
+/// viewer has connected.
 pub(super) async fn vnc(client: &PlasmaClient, project: &Name, vm: &Name, port: u16) -> Result<()> {
     let mut screen = client.vnc(project, vm).await?;
     let greeting = screen.recv().await?.context("the VNC connection was closed")?;

@@ -1,5 +1,7 @@
-//! Rolling upgrades of `hearthd`. Each machine runs and rolls back its own trial, so this command can be interrupted at
-//! any point and run again.
+//! Rolling upgrades and rollbacks of `hearthd`.
+//!
+//! Each machine tries the new release on its own, and rolls itself back if the release does not work. The
+//! command can therefore be interrupted at any point and run again.
 
 mod finalize;
 pub(super) mod os;
@@ -20,24 +22,26 @@ use super::Env;
 use crate::failure::fail;
 use crate::output::{Progress, Row, note};
 
-/// How long the cluster gets to be well before the next machine is touched.
+/// How long to wait for the cluster to become healthy before the next machine is upgraded.
 const GATE_LIMIT: Duration = Duration::from_secs(30);
-/// How long one machine may take, there and back.
+/// How long one machine may take to try a release, including a rollback.
 const TRIAL_LIMIT: Duration = Duration::from_secs(1800);
 const POLL: Duration = Duration::from_millis(500);
 
 struct Machine {
     node: Name,
-    /// Its Kindling, or for a compute-only node that of the first control-plane node.
+    /// The URL of the machine's Kindling. A compute-only node is reached through the first control-plane
+    /// node.
     url: String,
     compute_only: bool,
 }
 
+/// One row of `hearth cluster releases`.
 #[derive(Serialize)]
 struct Shown {
     node: Name,
     releases: Option<Releases>,
-    /// Why it does not say.
+    /// Why the machine's releases could not be fetched.
     error: Option<String>,
 }
 
@@ -60,7 +64,8 @@ impl Row for Shown {
 }
 
 impl Machine {
-    /// The control-plane nodes first, so that no agent is newer than its servers.
+    /// Lists the machines that have an address, in upgrade order: control-plane nodes first, so that no agent
+    /// is newer than its servers.
     async fn all(env: &Env) -> Result<Vec<Machine>> {
         let mut all = env.context.kindling().await?.machine_details().await?;
         all.sort_by_key(|machine| machine.compute_only);
@@ -149,7 +154,8 @@ pub(super) async fn rollback(env: &Env, to: Option<Release>, dry_run: bool, forc
     if dry_run {
         return Ok(());
     }
-    // The first machine last: until then it says where the way leads.
+    // Roll back the first machine last. Its previous release is the default target, so an interrupted
+    // rollback picks the same target when it is run again.
     machines.reverse();
     roll(env, &machines, release, None).await
 }
@@ -171,7 +177,8 @@ impl Row for UnreadableRecords {
     }
 }
 
-/// Asks a control-plane node that is still to be rolled back, because only the newer build knows its formats.
+/// Checks that `release` can read the cluster's stored records. Queries a control-plane node that has not
+/// been rolled back yet, because only the newer build knows its own formats.
 async fn check_records(env: &Env, machines: &[Machine], release: &Release) -> Result<()> {
     for machine in machines.iter().filter(|machine| !machine.compute_only) {
         if within(GATE_LIMIT, async || machine.releases(env).await)
@@ -216,6 +223,8 @@ async fn check_records(env: &Env, machines: &[Machine], release: &Release) -> Re
     Ok(())
 }
 
+/// Switches the machines to `release`, one at a time and in order. Machines that already run it are skipped.
+/// The binary, if given, is uploaded to each machine first.
 async fn roll(env: &Env, machines: &[Machine], release: Release, program: Option<&[u8]>) -> Result<()> {
     let mut progress = Progress::new();
     for machine in machines {
@@ -245,7 +254,8 @@ async fn roll(env: &Env, machines: &[Machine], release: Release, program: Option
     Ok(())
 }
 
-/// Every process of all other control-plane nodes is ready, their members of the store among them: the quorum does without this one.
+/// Waits until every process on all other control-plane nodes is ready, including their Chainfire members, so
+/// that the cluster keeps its quorum while `next` restarts. `next` itself only has to respond.
 async fn gate(env: &Env, machines: &[Machine], next: &Machine) -> Result<()> {
     let are_healthy = async || {
         for machine in machines
@@ -274,6 +284,7 @@ async fn gate(env: &Env, machines: &[Machine], next: &Machine) -> Result<()> {
     })
 }
 
+/// Has a machine try `release`, waits for the result, and fails if the machine rolled itself back.
 async fn try_on(env: &Env, machine: &Machine, release: &Release) -> Result<()> {
     let trial = Trial {
         release: release.clone(),
@@ -298,6 +309,7 @@ async fn try_on(env: &Env, machine: &Machine, release: &Release) -> Result<()> {
     ))
 }
 
+/// Retries `attempt` until it succeeds or `limit` has passed.
 async fn within<T>(limit: Duration, attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
     let begin = Instant::now();
     loop {

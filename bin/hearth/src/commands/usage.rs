@@ -7,6 +7,8 @@ use super::Env;
 use super::metrics::course;
 use crate::output::{Format, note, print, table};
 
+/// A table row's label, the function that extracts its value from a point, and the function that formats the
+/// value.
 type Series = (&'static str, fn(&MetricPoint) -> Option<f64>, fn(f64) -> String);
 
 const SERIES: [Series; 9] = [

@@ -1,4 +1,5 @@
-//! Virtual machines.
+//! `hearth vm`: dispatches the VM commands, implements `create` and `show`, and has the helpers that wait for
+//! a VM's operations.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -21,7 +22,7 @@ use crate::failure::fail;
 use crate::output::{Format, Progress, Row, bytes, note};
 use crate::vm_wait::{POLL, wait_settled};
 
-/// Most VMs that a listing shows.
+/// Maximum number of VMs in a listing.
 const LIST_LIMIT: usize = 100_000;
 
 impl Row for Vm {
@@ -67,7 +68,7 @@ pub(super) fn floating_ips(vm: &VmDetails) -> Vec<String> {
     vm.floating_ips.iter().map(|ip| ip.address.to_string()).collect()
 }
 
-/// A guest that stands still runs, but not for people.
+/// Formats a VM's state. The API reports a paused VM as running, but users should see it as paused.
 fn state(vm: &Vm) -> String {
     if vm.paused {
         "paused".to_owned()
@@ -200,7 +201,7 @@ impl Row for VmUsage {
         "size",
     ];
 
-    /// Of its first month.
+    /// Formats only the first month. `usage` splits each VM into one entry per month beforehand.
     fn cells(&self) -> Vec<String> {
         let Some(month) = self.months.first() else {
             return Vec::new();
@@ -227,7 +228,7 @@ impl Row for VmUsage {
     }
 }
 
-/// One entry for each VM and month.
+/// Prints one row per VM and month, optionally only for `month`.
 fn usage(env: &Env, all: Vec<VmUsage>, month: Option<&str>) -> Result<()> {
     let mut split: Vec<VmUsage> = Vec::new();
     for vm in all {
@@ -244,7 +245,8 @@ fn usage(env: &Env, all: Vec<VmUsage>, month: Option<&str>) -> Result<()> {
     env.out.list(&split)
 }
 
-/// A name that no VM can have is a VM that does not exist; saying why helps more.
+/// Parses the name of an existing VM. An invalid name gets an error that explains it, which is more helpful
+/// than "not found".
 pub(super) fn existing(name: &str) -> Result<Name> {
     name.parse().map_err(|error| {
         fail(
@@ -320,6 +322,7 @@ impl Row for NodeExplanation {
     const HEADER: &'static [&'static str] = &["node", "fits", "score", "reason"];
 
     fn cells(&self) -> Vec<String> {
+        // Scores are in millionths.
         let millionths = |weight: u64| format!("{}.{:02} %", weight / 10_000, weight / 100 % 100);
         let why = match &self.weight {
             Some(weight) => {
@@ -346,7 +349,7 @@ impl Row for NodeExplanation {
     }
 }
 
-/// Shows the nodes; what stands against all of them goes beside the table.
+/// Prints a placement explanation: a table of the nodes, and notes for reasons that apply to all of them.
 fn explained(env: &Env, explanation: &Explanation) -> Result<()> {
     if env.out.format != Format::Table {
         return env.out.one(explanation, &[]);
@@ -362,7 +365,7 @@ fn explained(env: &Env, explanation: &Explanation) -> Result<()> {
     env.out.list(&explanation.nodes)
 }
 
-/// Waits when asked to, then shows the VM.
+/// Waits for the VM's operation if `--wait` is in effect, then prints the VM.
 pub(super) async fn settle(
     env: &Env,
     client: &PlasmaClient,
@@ -376,7 +379,7 @@ pub(super) async fn settle(
     show(env, &wait_for_operation(client, vm, wait).await?)
 }
 
-/// As [`settle`] for a VM that is starting, which may also be waited for until it has booted.
+/// Like [`settle`], for a VM that is starting. With `--wait-for`, it also waits until the guest has booted.
 pub(super) async fn boot_and_show(
     env: &Env,
     client: &PlasmaClient,
@@ -423,7 +426,7 @@ pub(super) async fn wait_for_operation(
             }
             client.get_vm_details(&vm.project, &vm.name).await?
         }
-        // A server of before there were operations.
+        // Older servers have no operations, so poll the VM's state instead.
         None => wait_settled(client, &vm.project, &vm.name, limit, &mut progress)
             .await?
             .into(),
@@ -460,7 +463,7 @@ pub(super) async fn wait_for_deletion(client: &PlasmaClient, vm: &VmDetails, wai
                 note(format!("deleted the VM `{name}`"));
                 return Ok(());
             }
-            // Somebody made a new one of the same name: ours is gone.
+            // Another client has created a new VM with the same name, so the original has been deleted.
             Ok(now) if now.id != vm.id => return Ok(()),
             Ok(now) => progress.show(format!("{name}: {}", now.state)),
             Err(error) if error.kind() == Some(ErrorKind::Unavailable) => {

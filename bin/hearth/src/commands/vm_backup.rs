@@ -1,4 +1,9 @@
-//! `hearth vm backup`: a backup is incremental only on top of a chain that was verified.
+//! `hearth vm backup`: downloads a backup of one disk into a local directory. The backup is incremental only
+//! if the existing chain passes verification.
+//!
+//! The data is written to a `.part` file, which gets its final name only after it has been synced and its
+//! checksum file has been written. A crash therefore never leaves an incomplete file that looks like a
+//! backup.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -47,7 +52,8 @@ pub(super) async fn run(
     print(&path.display().to_string())
 }
 
-/// The chain to build on; the empty one if there is none or it is broken.
+/// Returns the verified chain to extend, or the empty chain if there is no earlier backup or verification
+/// fails.
 async fn base(directory: &Path, disk: &str) -> Result<Chain> {
     let newest = backup_chain::newest(directory, disk)
         .with_context(|| format!("cannot list `{}`", directory.display()))?;
@@ -68,7 +74,8 @@ async fn base(directory: &Path, disk: &str) -> Result<Chain> {
     }))
 }
 
-/// Checks what a received backup depends on, and writes its checksum file. Returns what it holds.
+/// Checks that the backups on which the received one depends are the expected ones and are unchanged, and
+/// writes its checksum file. Returns a description of the backup for the user.
 fn seal(chain: &Chain, directory: &Path, name: &str, file: &File, sha256: &str) -> Result<String> {
     let Some(backing) = backup_chain::backing_file(file)? else {
         Chain::default().write_checksums(directory, name, sha256)?;
@@ -94,7 +101,8 @@ fn seal(chain: &Chain, directory: &Path, name: &str, file: &File, sha256: &str) 
     Ok(format!("incremental backup, which needs {backing}"))
 }
 
-/// Returns the file and its SHA-256.
+/// Writes the stream to a new file, and returns the file and its SHA-256. The stream's first message is the
+/// total length.
 async fn receive(mut stream: Console, part: &Path) -> Result<(File, String)> {
     let mut file = File::options()
         .read(true)
@@ -113,7 +121,8 @@ async fn receive(mut stream: Console, part: &Path) -> Result<(File, String)> {
         digest.update(&piece);
         file.write_all(&piece)?;
     }
-    // A full disk may show only now, and must leave no checksum file.
+    // A full disk may be reported only by the sync, which must therefore happen before the checksum file is
+    // written.
     durable::sync_file(&file)?;
     Ok((file, hex::encode(digest.finalize())))
 }

@@ -42,7 +42,8 @@ impl Action {
         })
     }
 
-    /// Waits if asked to, and returns what to show.
+    /// Waits for the action to finish if `--wait` is in effect. Returns the VM to print, or `None` after a
+    /// deletion.
     async fn finish(&self, client: &PlasmaClient, vm: VmDetails, wait: &Wait) -> Result<Option<VmDetails>> {
         match self {
             Self::Delete { .. } => vm::wait_for_deletion(client, &vm, wait).await.map(|()| None),
@@ -53,7 +54,8 @@ impl Action {
     }
 }
 
-/// Sends every request before it waits for any. A failure does not stop the other VMs.
+/// Applies `action` to the selected VMs. All requests are sent before any is awaited, and a failure for one
+/// VM does not stop the others.
 pub(super) async fn run(
     env: &Env,
     client: &PlasmaClient,
@@ -83,7 +85,7 @@ pub(super) async fn run(
         failure::print(&error.context(name.clone()), env.out.format);
     };
     for name in &names {
-        // A key stands for one request.
+        // Each request needs its own idempotency key, so derive one per VM.
         let client = match &env.global.idempotency_key {
             Some(key) => client.with_idempotency_key(&hex::encode(Sha256::digest(format!("{key}/{name}")))),
             None => client.clone(),
@@ -95,7 +97,7 @@ pub(super) async fn run(
     }
     let begin = Instant::now();
     for (name, vm) in requested {
-        // After the timeout, a VM that has finished still counts as done.
+        // Allow at least one second, so that a VM that has finished still counts as done after the timeout.
         let timeout = wait.timeout.saturating_sub(begin.elapsed().as_secs()).max(1);
         match action.finish(client, vm, &Wait { timeout, ..wait }).await {
             Ok(vm) => done.extend(vm),
@@ -121,7 +123,8 @@ pub(super) async fn run(
     ))
 }
 
-/// The named VMs in their order, each once, or those that the selector matches.
+/// Returns the named VMs in order and without duplicates or, if none is named, the VMs that match the
+/// selector.
 async fn select(client: &PlasmaClient, project: &Name, vms: &Vms) -> Result<Vec<Name>> {
     if !vms.names.is_empty() {
         let mut seen = BTreeSet::new();

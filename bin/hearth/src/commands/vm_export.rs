@@ -1,4 +1,4 @@
-//! `hearth vm export`.
+//! `hearth vm export`: writes a VM and its disks to an OVA file.
 
 use anyhow::{Context as _, Result};
 use hearth_types::Name;

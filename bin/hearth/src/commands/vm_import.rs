@@ -1,4 +1,7 @@
-//! `hearth vm import`. A thread reads the source; the server checks its description before the disks are unpacked.
+//! `hearth vm import`.
+//!
+//! A blocking thread opens the source and sends back the VM's description. The server validates that
+//! description in a dry run, and only then does the thread unpack the disks for the upload.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -18,9 +21,9 @@ use super::{Env, local_disk, volume_contents};
 use crate::cli::{vm_hardware, vm_transfer};
 use crate::output::{Progress, bytes, note};
 
-/// While only zeros are read, something is sent this often.
+/// While the source yields only zeros, which are not sent, a keep-alive is sent at this interval.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
-/// The server has the real limits.
+/// Generous local limits. The server enforces the real ones.
 const LIMITS: Limits = Limits {
     max_file_bytes: u64::MAX,
     max_disk_bytes: 64 << 40,
@@ -48,7 +51,7 @@ pub(super) async fn run(env: &Env, project: &Name, args: vm_transfer::VmImport) 
         if args.dry_run {
             return show(env, &plan);
         }
-        // The reader's result follows.
+        // If the reader has already ended, its error is reported below.
         let _ = approve.send(());
     }
     let (vm, contents) = reader
@@ -79,6 +82,7 @@ fn query(args: &vm_transfer::VmImport, dry_run: bool) -> VmImportQuery {
     query
 }
 
+/// Runs on the reader thread: sends the source's description, waits for approval, then unpacks the disks.
 fn read(
     file: &Path,
     work_dir: &Path,
@@ -112,21 +116,22 @@ async fn upload(
     vm: Description,
     contents: Stream,
 ) -> Result<VmImport> {
-    // A new client, because unpacking may have outlasted a token.
+    // Create a new client, because the access token may have expired while the disks were unpacked.
     let client = env.plasmavmc().await?;
     let (sender, mut receiver) = mpsc::channel(4);
     let encoder = tokio::task::spawn_blocking(move || encode(&vm, contents, &sender));
     let body =
         stream::poll_fn(move |context| receiver.poll_recv(context)).map(|chunk: Vec<u8>| Ok(chunk.into()));
     let imported = client.import_vm(project, query, body.boxed()).await;
-    // To the server, a file that cannot be read is only a truncated stream.
+    // Prefer the encoder's error: the server sees a read failure only as a truncated stream.
     if encoder.is_finished() {
         encoder.await??;
     }
     Ok(imported?)
 }
 
-/// Stops early if the request has ended.
+/// Encodes the VM's header and disks as a sparse stream and sends it in chunks. Stops early if the request
+/// has ended.
 fn encode(vm: &Description, mut contents: Stream, sender: &mpsc::Sender<Vec<u8>>) -> io::Result<()> {
     let total = vm.stream_bytes();
     let mut encoder = Encoder::new(total);

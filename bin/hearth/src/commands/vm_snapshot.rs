@@ -39,6 +39,7 @@ fn consistency(snapshot: &VmSnapshot) -> String {
     .to_owned()
 }
 
+/// Returns the VM's name and the snapshot's name.
 fn names(name: &SnapshotName) -> Result<(Name, Name)> {
     let snapshot = name.snapshot.parse().map_err(|error| {
         fail(
@@ -105,7 +106,7 @@ pub(super) async fn clone(env: &Env, client: &PlasmaClient, project: &Name, args
     settle(env, client, clone, &args.wait).await
 }
 
-/// Waits for the snapshot's operation if asked to, and returns whether it did.
+/// Waits for the snapshot's operation if `--wait` is in effect. Returns whether it waited.
 async fn finish(client: &PlasmaClient, project: &Name, snapshot: &VmSnapshot, wait: &Wait) -> Result<bool> {
     let Some(operation) = snapshot.operation.as_ref().filter(|_| wait.wait) else {
         return Ok(false);

@@ -1,4 +1,4 @@
-//! `hearth vm update`, and how pending changes are shown.
+//! `hearth vm update`, and the formatting of a VM's pending changes.
 
 use anyhow::Result;
 use hearth_types::{ErrorKind, Name};
@@ -55,7 +55,7 @@ pub(super) fn warn(vm: &VmDetails) {
     }
 }
 
-/// The rows of `hearth vm show`. Empty values are not printed.
+/// Returns the `hearth vm show` fields for labels and pending changes. Empty values are not printed.
 pub(super) fn rows(vm: &VmDetails) -> [(&'static str, String); 2] {
     let labels = std::collections::BTreeMap::from(vm.labels.clone());
     let labels: Vec<String> = labels
@@ -63,7 +63,7 @@ pub(super) fn rows(vm: &VmDetails) -> [(&'static str, String); 2] {
         .map(|(key, value)| format!("{key}={value}"))
         .collect();
     let pending: Vec<String> = vm.pending.iter().map(describe).collect();
-    // Until the node has seen a change, it may still apply it live.
+    // Until the node has observed a change, it is not known whether the change needs a reboot.
     let heading = if vm.observed_generation < vm.generation {
         "pending"
     } else {

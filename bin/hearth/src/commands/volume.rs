@@ -1,4 +1,4 @@
-//! Volumes: disks that live longer than the VMs they are attached to.
+//! `hearth volume`: manages volumes, which are disks that outlive the VMs they are attached to.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::cli::{Volume as Command, VolumeCreate, Wait};
 use crate::failure::fail;
 use crate::output::{Progress, Row, bytes, note};
 
-/// Most volumes that a listing shows.
+/// Maximum number of volumes in a listing.
 const LIST_LIMIT: usize = 100_000;
 
 impl Row for VolumeDetails {
@@ -144,7 +144,8 @@ async fn create(env: &Env, client: &PlasmaClient, project: &Name, args: VolumeCr
     settle(env, client, volume, &args.wait).await
 }
 
-/// A name that no volume can have is a volume that does not exist; saying why helps more.
+/// Parses the name of an existing volume. An invalid name gets an error that explains it, which is more
+/// helpful than "not found".
 fn existing(name: &str) -> Result<Name> {
     name.parse().map_err(|error| {
         fail(
@@ -163,7 +164,7 @@ async fn waited(client: &PlasmaClient, volume: &Volume, wait: &Wait) -> Result<(
     Ok(())
 }
 
-/// Waits when asked to, then shows the volume.
+/// Waits for the volume's operation if `--wait` is in effect, then prints the volume.
 async fn settle(
     env: &Env,
     client: &PlasmaClient,

@@ -30,7 +30,7 @@ pub(super) async fn upload(
     name: &Name,
     args: &VolumeUpload,
 ) -> Result<Volume> {
-    // A missing volume is reported before the file is read for its checksum.
+    // Report a missing volume before spending time on the file's checksum.
     client.get_volume(project, name).await?;
     if let Some(value) = &args.checksum {
         let file_name = args.file.file_name().unwrap_or_default().to_string_lossy();
@@ -60,7 +60,8 @@ struct Downloaded<'a> {
     size_bytes: u64,
 }
 
-/// A download in progress, which is removed unless it has been renamed.
+/// The temporary file of a download in progress, next to its target. It is deleted on drop unless it was
+/// committed.
 pub(super) struct Partial {
     pub(super) path: PathBuf,
     pub(super) file: File,
@@ -81,9 +82,10 @@ impl Partial {
         })
     }
 
+    /// Syncs the file and renames it to `target`.
     pub(super) fn keep(self, target: &Path, force: bool) -> Result<()> {
         let unwritable = || format!("cannot write `{}`", target.display());
-        // The slow sync comes first, so that the check is followed by the rename at once.
+        // Do the slow sync first, to keep the window between the check and the rename short.
         durable::sync_file(&self.file).with_context(unwritable)?;
         check_target(target, force)?;
         durable::commit(&self.file, &self.path, target).with_context(unwritable)
@@ -92,7 +94,7 @@ impl Partial {
 
 impl Drop for Partial {
     fn drop(&mut self) {
-        // It is gone after a complete download.
+        // After a commit, the file no longer exists under this name, and the removal fails harmlessly.
         let _ = fs::remove_file(&self.path);
     }
 }

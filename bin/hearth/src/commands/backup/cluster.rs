@@ -14,7 +14,7 @@ use crate::commands::Env;
 use crate::failure::{self, fail};
 use crate::output::{Output, Progress, Row, bytes, note};
 
-/// Polls that may fail in a row while a server restarts.
+/// Maximum number of consecutive failed polls that are tolerated, for example while a server restarts.
 const MAX_FAILED_POLLS: u32 = 60;
 
 impl Row for ClusterBackup {
@@ -107,7 +107,7 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
     }
 }
 
-/// Waits for the end of a run, and shows its backup.
+/// Waits until a run has ended, and prints its backup.
 async fn follow(env: &Env, client: &PlasmaClient, started: &ClusterBackupRun) -> Result<()> {
     let mut progress = Progress::new();
     let mut failures = 0;

@@ -36,7 +36,8 @@ impl Row for FileSystem<'_> {
     }
 }
 
-/// guestfish's arguments that mount a file system, or the guest's operating system, and then run `command`.
+/// Returns the guestfish arguments that mount `filesystem`, or by default the guest's operating system, and
+/// then run `command`.
 fn mounted<'a>(filesystem: Option<&'a str>, command: &[&'a str]) -> Vec<&'a str> {
     match filesystem {
         Some(device) => [&["--", "run", ":", "mount-ro", device, "/", ":"], command].concat(),
@@ -59,7 +60,8 @@ impl<'a> Source<'a> {
         })
     }
 
-    /// Reads a volume, or the root disk. `range` is an offset and a length.
+    /// Reads `volume`, or by default the root disk, and returns the number of bytes read. `range` is an
+    /// offset and a length.
     pub(super) async fn read(
         &self,
         volume: Option<&str>,
@@ -71,7 +73,7 @@ impl<'a> Source<'a> {
         query.from_vm = self.from_vm.clone();
         (query.offset, query.length) = range.unzip();
         query.volume = volume.map(str::to_owned);
-        // A new client has a fresh access token.
+        // Create a new client for each read, so that the access token is still valid.
         let client = self.env.plasmavmc().await?;
         Ok(client
             .download_backup(self.project, &self.backup.id, &query, write)
@@ -137,6 +139,7 @@ impl<'a> Source<'a> {
             .one(&shown, &[("file", file), ("size", bytes(size_bytes))])
     }
 
+    /// Downloads a whole disk into `file`, leaving holes where the data is all zeros.
     async fn write_sparse(&self, volume: Option<&str>, mut file: &File) -> Result<()> {
         static ZEROS: [u8; 4096] = [0; 4096];
         let mut done = 0;

@@ -1,4 +1,5 @@
-//! Runs guestfish on the disks of a backup. libguestfs mounts them in a VM of its own, so this machine's kernel never sees them.
+//! Runs guestfish on the disks of a backup. libguestfs mounts them in its own VM, so this host's kernel never
+//! parses the guest's file systems.
 
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt;
@@ -16,7 +17,7 @@ use super::nbd;
 use crate::failure::fail;
 use crate::output::Progress;
 
-/// A private directory for the NBD sockets.
+/// A private directory for the NBD sockets, which is deleted on drop.
 struct Sockets(PathBuf);
 
 impl Drop for Sockets {
@@ -38,7 +39,7 @@ fn hint(error: &str) -> &'static str {
 }
 
 impl Source<'_> {
-    /// Returns what guestfish printed.
+    /// Runs guestfish with the backup's disks attached read-only, and returns its standard output.
     pub(super) async fn guestfish(&self, arguments: &[&str]) -> Result<String> {
         if self.backup.database.is_some() {
             return Err(fail(
@@ -47,7 +48,7 @@ impl Source<'_> {
                 "download all of it, without --path",
             ));
         }
-        // Not in TMPDIR: the path must be short, and is part of a URL.
+        // TMPDIR is not used, because the socket path must be short and becomes part of a URL.
         let path = PathBuf::from(format!("/tmp/hearth-backup-{:016x}", rand::random::<u64>()));
         DirBuilder::new()
             .mode(0o700)
@@ -56,7 +57,7 @@ impl Source<'_> {
         let sockets = Sockets(path);
         let mut servers = Vec::new();
         let mut command = Command::new("guestfish");
-        // libvirt would run QEMU as a user who cannot reach the sockets.
+        // Use the direct backend, because libvirt would run QEMU as a user who cannot access the sockets.
         command
             .env("LIBGUESTFS_BACKEND", "direct")
             .args(["--ro", "--no-progress-bars", "--format=raw"]);

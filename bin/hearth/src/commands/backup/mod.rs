@@ -243,7 +243,8 @@ async fn finish(client: &PlasmaClient, project: &Name, job: &BackupJob, timeout_
     Ok(())
 }
 
-/// Waits between two polls of work that has no operation, and fails once `timeout_s` have passed since `start`.
+/// Sleeps for one poll interval, for work that has no operation to wait on. Fails once `timeout_s` seconds
+/// have passed since `start`.
 async fn pause(start: Instant, timeout_s: u64, show_command: &str) -> Result<()> {
     if start.elapsed().as_secs() >= timeout_s {
         let hint = format!("it is still running; check it with `{show_command}`");

@@ -1,6 +1,7 @@
-//! Serves a disk of a backup read-only over NBD, and downloads the chunks that are read.
+//! Serves one disk of a backup read-only over NBD, downloading chunks as they are read.
 //!
-//! This is the minimum of the NBD project's `doc/proto.md`: fixed newstyle negotiation by export name, and simple replies.
+//! This implements a minimal subset of the NBD project's `doc/proto.md`: fixed newstyle negotiation by export
+//! name, and simple replies.
 
 use std::collections::VecDeque;
 use std::io;
@@ -22,14 +23,14 @@ const REP_ERR_UNSUP: u32 = (1 << 31) + 1;
 const READ_ONLY: u16 = 3;
 const CMD_READ: u16 = 0;
 
-/// That of the repository.
+/// The backup repository's chunk size. Downloads are aligned to it.
 const CHUNK_BYTES: u64 = 4 << 20;
-/// Sequential reads double the size of a download up to this.
+/// During sequential reads, each download is twice as large as the previous one, up to this size.
 const MAX_DOWNLOAD_BYTES: u64 = 32 << 20;
 const CACHE_BYTES: usize = 96 << 20;
 const MAX_CONNECTIONS: usize = 4;
 
-/// Ends only when a download fails.
+/// Serves `disk` to the clients of `listener`. Returns only on failure.
 pub(super) async fn serve(listener: UnixListener, source: &Source<'_>, disk: &BackupDisk) -> Result<()> {
     let connections = stream::poll_fn(|context| listener.poll_accept(context).map(Some));
     connections
@@ -45,6 +46,7 @@ pub(super) async fn serve(listener: UnixListener, source: &Source<'_>, disk: &Ba
         .await
 }
 
+/// Performs the handshake. Every option except `NBD_OPT_EXPORT_NAME` is rejected as unsupported.
 async fn negotiate(stream: &mut UnixStream, size_bytes: u64) -> io::Result<()> {
     stream.write_all(b"NBDMAGICIHAVEOPT\0\x01").await?;
     stream.read_u32().await?;
@@ -72,28 +74,28 @@ async fn negotiate(stream: &mut UnixStream, size_bytes: u64) -> io::Result<()> {
     }
 }
 
-/// The cookie, offset and length of the next read. Any other command ends the connection.
+/// Returns the cookie, offset and length of the next read request. Any other command yields `None`, which
+/// ends the connection.
 async fn next_read(stream: &mut UnixStream) -> io::Result<Option<(u64, u64, u64)>> {
     let magic = stream.read_u32().await?;
     let _flags = stream.read_u16().await?;
     let command = stream.read_u16().await?;
-    let read = (
-        stream.read_u64().await?,
-        stream.read_u64().await?,
-        stream.read_u32().await?.into(),
-    );
-    Ok((magic == REQUEST_MAGIC && command == CMD_READ).then_some(read))
+    let cookie = stream.read_u64().await?;
+    let offset = stream.read_u64().await?;
+    let length = u64::from(stream.read_u32().await?);
+    Ok((magic == REQUEST_MAGIC && command == CMD_READ).then_some((cookie, offset, length)))
 }
 
 struct Connection<'a> {
     source: &'a Source<'a>,
     disk: &'a BackupDisk,
-    /// Downloads by offset, the last used one first.
+    /// Downloaded ranges with their offsets, most recently used first.
     cache: VecDeque<(u64, Vec<u8>)>,
 }
 
 impl Connection<'_> {
-    /// A client that hangs up is no error: guestfish reports its own.
+    /// Serves read requests until the client disconnects. Socket errors are ignored, because guestfish
+    /// reports its own failures.
     async fn run(mut self, mut stream: UnixStream) -> Result<()> {
         let mut sent = negotiate(&mut stream, self.disk.size_bytes).await;
         while sent.is_ok()
@@ -113,7 +115,7 @@ impl Connection<'_> {
         Ok(())
     }
 
-    /// At least one byte from `offset` on.
+    /// Returns at least one byte starting at `offset`, from the cache or from a new download.
     async fn bytes_at(&mut self, offset: u64) -> Result<&[u8]> {
         let cached = self
             .cache

@@ -1,4 +1,4 @@
-//! `hearth backup schedule`.
+//! `hearth backup schedule`: manages scheduled backups and snapshots, and their retention.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -163,6 +163,7 @@ async fn run_now(client: &PlasmaClient, project: &Name, name: &Name, wait: &Wait
     Ok(schedule)
 }
 
+/// Formats a retention policy. `all_before` is the time of a restore, before which all backups are retained.
 pub(super) fn kept(keep: BackupRetention, all_before: Option<&str>) -> String {
     let options = [
         ("last", keep.keep_last),

@@ -17,8 +17,8 @@ pub(crate) fn load_text(what: &str, file: &Path) -> Result<String> {
     parse(&read(what, file)?).map_err(|why| refused(what, file, why))
 }
 
-/// The file's only line. Its encoding and line ending are not part of the secret, so that the same passphrase saved by
-/// another editor opens the same repository.
+/// Returns the file's only line. The encoding and line ending are not part of the secret, so that the same
+/// passphrase saved by another editor opens the same repository.
 fn parse(bytes: &[u8]) -> Result<String, Explanation> {
     let text = decode_text(bytes).map_err(|error| error.explain())?;
     let mut lines = text

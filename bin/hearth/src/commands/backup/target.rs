@@ -1,4 +1,4 @@
-//! `hearth backup target`.
+//! `hearth backup target`: manages the directories and S3 buckets that store backups.
 
 use std::path::Path;
 use std::time::Instant;
@@ -98,7 +98,7 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
     }
 }
 
-/// All targets for those who may see them, and otherwise the project's.
+/// Lists all targets if the caller may see them, and otherwise those of the project.
 async fn visible(client: &PlasmaClient, project: &Name) -> Result<Vec<BackupTarget>> {
     let list = match client.list_backup_targets().await {
         Err(error) if error.kind() == Some(ErrorKind::PermissionDenied) => {
@@ -118,7 +118,7 @@ fn creation(args: TargetCreate) -> Result<BackupTargetCreate> {
     Ok(request)
 }
 
-/// A target without a name, with the secrets read from their files.
+/// Builds a request that has only the target's location and its secrets, which are read from their files.
 pub(crate) fn at(args: &TargetLocation) -> Result<BackupTargetCreate> {
     let mut request = BackupTargetCreate::default();
     request.directory.clone_from(&args.directory);

@@ -1,4 +1,5 @@
-//! How the commands reach the members: as a Hearth cluster's operator, or with the user's own certificates or none.
+//! Connections to Chainfire members: as the operator of a Hearth cluster, or with credentials from the
+//! command line, which may be none.
 
 use std::path::Path;
 use std::time::Duration;
@@ -13,22 +14,22 @@ use crate::cli::chainfire::Connection;
 use crate::cluster::layout::Layout;
 use crate::failure::fail;
 
-/// How long one member may take to answer.
+/// Timeout of an ordinary request.
 const LIMIT: Duration = Duration::from_secs(5);
 
-/// How long reading the whole state may take.
+/// Timeout of a request that reads a member's whole state.
 const LONG: Duration = Duration::from_secs(600);
 
 enum Credentials {
     Operator(Identity),
     Own {
         tls: Option<ExternalTls>,
-        /// A name and a password.
+        /// The user name and password.
         user: Option<(String, String)>,
     },
 }
 
-/// The members' addresses, and what to present to them.
+/// The members' endpoints and the credentials for them.
 pub(super) struct Access {
     pub(super) endpoints: Vec<String>,
     credentials: Credentials,
@@ -104,17 +105,17 @@ impl Access {
         })
     }
 
-    /// All members, whichever answers.
+    /// Returns a client that uses any member that responds.
     pub(super) fn all(&self) -> Result<Client> {
         self.client(self.endpoints.clone())
     }
 
-    /// One member.
+    /// Returns a client for one member.
     pub(super) fn one(&self, endpoint: &str) -> Result<Client> {
         self.client(vec![endpoint.to_owned()])
     }
 
-    /// One member, for what makes it read its whole state.
+    /// Returns a client for one member with a long timeout, for requests that read its whole state.
     pub(super) fn patient(&self, endpoint: &str) -> Result<Client> {
         Ok(self.one(endpoint)?.with_deadline(LONG).with_attempt_timeout(LONG))
     }
@@ -128,7 +129,7 @@ impl Access {
         Ok(client?.with_deadline(LIMIT))
     }
 
-    /// A member's metrics, if they can be had.
+    /// Fetches a member's metrics. Returns `None` on any failure.
     pub(super) async fn metrics(&self, endpoint: &str) -> Option<String> {
         let (scheme, config) = match &self.credentials {
             Credentials::Operator(identity) => ("https", identity.client_config()),

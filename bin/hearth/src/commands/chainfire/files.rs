@@ -1,4 +1,5 @@
-//! Backups, and members that do not run: the work is done by `hearthd chainfire-tool`, a child process.
+//! Chainfire backups, and the commands that work on the data of stopped members. The file operations run in a
+//! child process, `hearthd chainfire-tool`.
 
 use std::io::{IsTerminal, Write};
 use std::path::{Path, PathBuf};
@@ -14,7 +15,7 @@ use crate::cli::chainfire::{Recover, Restore};
 use crate::failure::fail;
 use crate::output::{Output, Progress, Row, note};
 
-/// What a backup holds, as the tool says it.
+/// A backup's metadata, as reported by `chainfire-tool`.
 #[derive(Debug, Serialize, Deserialize)]
 struct BackupInfo {
     cluster: String,
@@ -88,7 +89,7 @@ impl Row for Inspection {
     }
 }
 
-/// What cannot be read counts as 0.
+/// Formats a number from an inspection, where 0 means that the value could not be read.
 fn known(number: u64) -> String {
     match number {
         0 => "-".to_owned(),
@@ -116,7 +117,7 @@ struct Failed {
     kind: String,
 }
 
-/// Runs the tool and reads its answer.
+/// Runs `hearthd chainfire-tool` and parses its JSON output.
 async fn tool<T: serde::de::DeserializeOwned>(arguments: Vec<std::ffi::OsString>) -> Result<T> {
     #[cfg(target_os = "linux")]
     let program = crate::cluster::supervisor::hearthd()?;
@@ -192,7 +193,8 @@ pub(super) async fn backup_status(file: &Path, out: Output) -> Result<()> {
     show(&check(file).await?, file, out)
 }
 
-/// Downloads into FILE.part, syncs, verifies, renames.
+/// Downloads a backup into `FILE.part`, verifies it, and then durably renames it, so that `file` is never an
+/// incomplete backup.
 pub(super) async fn backup(access: &Access, file: &Path, member: Option<&str>, out: Output) -> Result<()> {
     let endpoint = match member {
         None => None,
@@ -215,7 +217,7 @@ pub(super) async fn backup(access: &Access, file: &Path, member: Option<&str>, o
     let info = match committed {
         Ok(info) => info,
         Err(error) => {
-            // Half a backup is worse than none.
+            // Do not leave an incomplete backup behind.
             let _ = std::fs::remove_file(&part);
             return Err(error.context(format!("no backup was written to `{}`", file.display())));
         }
@@ -246,7 +248,8 @@ async fn download(client: &chainfire_client::Client, part: &Path) -> Result<()> 
     let cannot = || format!("cannot write `{}`", part.display());
     let mut pieces = client.snapshot().await?;
     let mut options = std::fs::File::options();
-    // It holds password hashes and every secret that the keys do.
+    // Only the owner may read the file: it contains password hashes and every secret that is stored in
+    // Chainfire.
     let file = options
         .write(true)
         .create(true)
@@ -266,7 +269,7 @@ async fn download(client: &chainfire_client::Client, part: &Path) -> Result<()> 
     Ok(())
 }
 
-/// The endpoint among ours that is this member's.
+/// Returns the configured endpoint at which the given member responds.
 async fn endpoint_of(access: &Access, wanted: &str) -> Result<String> {
     let client = access.all()?;
     let member = members::find(&client, wanted).await?;
@@ -326,6 +329,7 @@ pub(super) async fn inspect(configs: &[PathBuf], out: Output) -> Result<()> {
     Ok(())
 }
 
+/// Prints each member's problems, and which intact member is the most up to date.
 fn explain(found: &[Inspection]) {
     for one in found {
         if let Some(problem) = &one.problem {
@@ -354,7 +358,8 @@ pub(super) async fn recover(recover: &Recover, configs: &[PathBuf], out: Output)
         explain(&found);
         return Ok(());
     }
-    // Said before anything is asked: the usual mistake, and easily mended.
+    // Check this before the confirmation prompt: a member that is still running is the usual mistake, and is
+    // easy to fix.
     if let Some(running) = found.iter().find(|one| one.condition == "running") {
         let problem = running.problem.clone().unwrap_or_default();
         return Err(fail(ErrorKind::FailedPrecondition, problem, ""));

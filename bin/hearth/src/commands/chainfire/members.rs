@@ -1,4 +1,5 @@
-//! Members, leadership, alarms, history: what is asked of a running cluster.
+//! Commands for a running Chainfire cluster: membership, leadership, alarms, compaction, defragmentation and
+//! state hashes.
 
 use anyhow::Result;
 use chainfire_client::{Client, Error, Member, StateHash};
@@ -9,7 +10,7 @@ use super::Access;
 use crate::failure::fail;
 use crate::output::{Output, Row, note};
 
-/// Attempts at comparing all states at one revision, while writes and compactions go on.
+/// How often to try to get comparable hashes. A compaction that runs meanwhile makes them incomparable.
 const HASH_ATTEMPTS: u32 = 5;
 
 #[derive(Debug, Serialize)]
@@ -50,7 +51,7 @@ pub(super) async fn list(access: &Access, out: Output) -> Result<()> {
     out.list(&rows(explained(access.all()?.member_list().await)?))
 }
 
-/// A member by its name or by its id as it is printed.
+/// Finds a member by its name or by its hexadecimal id.
 pub(super) async fn find(client: &Client, wanted: &str) -> Result<Member> {
     let members = explained(client.member_list().await)?;
     let id = u64::from_str_radix(wanted, 16).ok();
@@ -67,7 +68,7 @@ pub(super) async fn find(client: &Client, wanted: &str) -> Result<Member> {
     })
 }
 
-/// Says what to do where the store's own words do not.
+/// Converts a client error into a CLI error, adding a hint where Chainfire's message does not say what to do.
 fn explained<T>(result: chainfire_client::Result<T>) -> Result<T> {
     result.map_err(|error| {
         let kind = error.kind();
@@ -133,7 +134,7 @@ pub(super) async fn update(access: &Access, member: &str, peer_url: String) -> R
     Ok(())
 }
 
-/// The endpoint of the leader.
+/// Returns a client for the current leader.
 async fn leader(access: &Access) -> Result<Client> {
     for (endpoint, answer) in access.all()?.status().await {
         if answer.is_ok_and(|status| status.leader == status.id) {
@@ -199,7 +200,7 @@ pub(super) async fn compact(access: &Access, revision: Option<i64>) -> Result<()
     let client = access.all()?;
     let revision = match revision {
         Some(revision) => revision,
-        // Whichever key: the answer says the present revision.
+        // The key does not matter: every response includes the current revision.
         None => explained(client.get_at("compact", 0).await)?.revision,
     };
     explained(client.compact(revision).await)?;
@@ -238,7 +239,7 @@ impl Row for HashRow {
     }
 }
 
-/// The revision up to which history is forgotten, if any is.
+/// Formats the revision up to which the history has been compacted, or "nothing".
 pub(super) fn revision_or_none(compacted: i64) -> String {
     match compacted {
         ..=0 => "nothing".to_owned(),
@@ -246,7 +247,7 @@ pub(super) fn revision_or_none(compacted: i64) -> String {
     }
 }
 
-/// All members' hashes at the oldest of their newest revisions.
+/// Returns every member's state hash at the newest revision that all of them have reached.
 async fn hashes(access: &Access) -> Result<Vec<(String, StateHash)>> {
     let mut revision = i64::MAX;
     for endpoint in &access.endpoints {

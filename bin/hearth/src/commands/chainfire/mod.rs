@@ -1,4 +1,4 @@
-//! Operating Chainfire: members, backups, and what to do when most of them are lost.
+//! `hearth chainfire`: membership, backups, maintenance, and recovery after a loss of quorum.
 
 mod access;
 mod files;
@@ -56,7 +56,8 @@ pub(crate) async fn run(env: &Env, chainfire: Chainfire) -> Result<()> {
     }
 }
 
-/// The files named, else those of every member of this machine's cluster.
+/// Returns the given configuration files or, if there are none, those of all Chainfire members in this
+/// machine's data directory.
 fn configs(data: &Path, named: &[PathBuf]) -> Result<Vec<PathBuf>> {
     if !named.is_empty() {
         return Ok(named.to_vec());

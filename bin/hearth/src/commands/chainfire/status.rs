@@ -1,4 +1,4 @@
-//! `hearth chainfire status`.
+//! `hearth chainfire status`: shows each member's Raft state, database size and fsync latency.
 
 use anyhow::Result;
 use chainfire_client::MemberStatus;
@@ -10,14 +10,13 @@ use super::Access;
 use crate::failure::fail;
 use crate::output::{Format, Output, Row, note};
 
-/// Prefix of the gauges of log syncs among a member's metrics.
+/// Prefix of a member's fsync latency gauges.
 const FSYNC: &str = "chainfire_fsync_";
-/// Classes of the histogram of all log syncs, as etcd's dashboards know it.
+/// Prefix of the buckets of the fsync latency histogram, which has the name that etcd's dashboards expect.
 const BUCKET: &str = "etcd_disk_wal_fsync_duration_seconds_bucket{le=\"";
-/// Widest bar of the histogram.
+/// Width of the histogram's longest bar, in characters.
 const BAR: u64 = 40;
 
-/// One member.
 #[derive(Debug, Serialize)]
 struct MemberRow {
     name: String,
@@ -27,11 +26,11 @@ struct MemberRow {
     raft_term: u64,
     revision: i64,
     raft_index: u64,
-    /// Entries committed but not yet applied there.
+    /// Number of entries that the member has committed but not yet applied.
     behind: u64,
     db_bytes: i64,
     db_in_use_bytes: i64,
-    /// 0: none.
+    /// Zero if there is no quota.
     quota_bytes: i64,
     fsync: Fsync,
     version: String,
@@ -39,13 +38,15 @@ struct MemberRow {
     errors: Vec<String>,
 }
 
-/// How long its last 128 log syncs took; nothing where its metrics could not be had.
+/// A member's Raft log fsync latency. The percentiles and the maximum cover its last 128 syncs. Everything is
+/// empty if the member's metrics could not be fetched.
 #[derive(Debug, Default, PartialEq, Serialize)]
 struct Fsync {
     p50_ms: Option<f64>,
     p99_ms: Option<f64>,
     worst_ms: Option<f64>,
-    /// All log syncs since the start: upper end in milliseconds (none: no end) and how many took that long.
+    /// Histogram of all syncs since the member started: each bucket's upper bound in milliseconds (`None` for
+    /// infinity) and its non-cumulative count.
     classes: Vec<(Option<f64>, u64)>,
 }
 
@@ -107,7 +108,8 @@ fn mib(bytes: i64) -> String {
     format!("{} MiB", (bytes + (1 << 19)) >> 20)
 }
 
-/// Asks every member; fails when one does not answer or there is no leader, so that scripts can wait on it.
+/// Queries every member. Fails if any member does not respond or has no leader, so that scripts can poll this
+/// command.
 pub(super) async fn run(access: &Access, out: Output) -> Result<()> {
     let client = access.all()?;
     let answers = client.status().await;
@@ -195,7 +197,7 @@ fn histogram(row: &MemberRow) {
     }
 }
 
-/// Reads the gauges out of Prometheus' text.
+/// Extracts the fsync latency from metrics in the Prometheus text format.
 fn parse(text: &str) -> Fsync {
     let gauge = |name: &str| {
         let line = text
@@ -212,7 +214,7 @@ fn parse(text: &str) -> Fsync {
     }
 }
 
-/// The histogram, whose counts in the text include those of all smaller classes.
+/// Parses the histogram's buckets, converting Prometheus's cumulative counts into counts per bucket.
 fn classes(text: &str) -> Vec<(Option<f64>, u64)> {
     let mut below = 0;
     text.lines()

@@ -1,4 +1,7 @@
-//! Fills FlareDB while nothing else runs. The restored records name stores that are gone, so their regions are replaced first.
+//! Restores the FlareDB databases before the other services start.
+//!
+//! The restored placement driver records refer to stores that no longer exist, so those stores' regions are
+//! replaced first.
 
 use std::io::BufReader;
 use std::time::{Duration, Instant};
@@ -23,7 +26,7 @@ use crate::output::Progress;
 const STORES_LIMIT: Duration = Duration::from_secs(180);
 const POLL: Duration = Duration::from_millis(500);
 
-/// Returns what could not be restored.
+/// Restores every database except the metrics. Returns descriptions of the data that could not be restored.
 pub(super) async fn restore(layout: &Layout, source: &Source) -> Result<Vec<String>> {
     let mut processes = layout.processes();
     processes.retain(|process| RESTORE_ROLES.contains(&process.role.name));
@@ -64,7 +67,8 @@ pub(super) async fn restore(layout: &Layout, source: &Source) -> Result<Vec<Stri
     Ok(lost)
 }
 
-/// Gives up every store but this machine's `new` ones.
+/// Abandons the stores of the lost cluster, recognised by never having sent a heartbeat. Fails until `new`
+/// stores have sent one, so that none of this machine's stores is abandoned by mistake.
 async fn replace_stores(pd: &Pd, new: usize) -> Result<()> {
     let (own, old): (Vec<_>, Vec<_>) = pd
         .status()
@@ -84,7 +88,8 @@ async fn replace_stores(pd: &Pd, new: usize) -> Result<()> {
     Ok(())
 }
 
-/// Returns why a database stays incomplete, if trying again would not help.
+/// Restores the keys of one database. A permanent failure is returned as `Ok(Some(reason))`, so that the
+/// restore continues with the other databases.
 async fn fill(layout: &Layout, source: &Source, subject: &Subject) -> Result<Option<String>> {
     let name = database_file(subject.keyspace.0);
     if source.manifest.file(&name).is_none() {

@@ -1,4 +1,5 @@
-//! Ends the leases of the original's processes, whose keys would lead the restored ones to its addresses.
+//! Revokes the leases of the original cluster's processes. The keys attached to them would direct the
+//! restored processes to the original cluster's addresses.
 
 use std::collections::BTreeSet;
 
@@ -12,10 +13,12 @@ use hearth_service::tls::Identity;
 use crate::cluster::layout::Layout;
 use crate::cluster::{services, supervisor};
 
-/// The leases of processes last seconds. Longer ones expire records, which stay.
+/// Leases up to this TTL belong to processes. Longer leases expire stored records, and are not revoked.
 const MAX_PROCESS_LEASE_S: i64 = 120;
 
-/// Runs Chainfire alone for this. The leases of users' own keys stay.
+/// Starts Chainfire alone, revokes the leases, and stops it again. Only keys under the services' prefixes are
+/// considered, so the leases of users' keys are not affected. The marker file is removed last, so an
+/// interrupted run is repeated.
 pub(super) async fn revoke(layout: &Layout) -> Result<()> {
     let marker = layout.data.join(STALE_LEASES_FILE);
     if !marker.exists() {

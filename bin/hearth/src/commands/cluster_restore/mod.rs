@@ -1,11 +1,13 @@
-//! `hearth cluster restore`: makes an empty machine the first node of a cluster that is lost, from a cluster backup.
+//! `hearth cluster restore`: rebuilds a lost cluster from a cluster backup, with an empty machine as its
+//! first node.
 //!
 //! ```text
 //!   keys, spec ─> Chainfire ─> Chainfire and FlareDB run: databases ─> everything runs: PlasmaVMC restores images and disks
 //!   └───────────────────────── DATA/restoring ──────────────────────┘└─────────────────── DATA/restored ─────────────────────
 //! ```
 //!
-//! The command can be interrupted anywhere and run again. The other machines join afterwards, under their old names.
+//! The command can be interrupted at any point and run again. The marker files in the diagram record how far
+//! it got. The other machines join afterwards, under their old names.
 
 mod databases;
 mod leases;
@@ -42,14 +44,15 @@ use crate::failure::fail;
 use crate::output::{Progress, note};
 
 const POLL: Duration = Duration::from_millis(500);
-/// How long everything that is left for this machine may keep failing.
+/// The command stops waiting when everything left to restore on this machine has been failing for this long.
 const STUCK_LIMIT: Duration = Duration::from_secs(180);
 const CALL_LIMIT: Duration = Duration::from_secs(30);
 
-/// The contents of `DATA/restoring` and `DATA/restored`: the choices that a repeated command keeps.
+/// The contents of `DATA/restoring` and `DATA/restored`: the choices of the first run, which a resumed
+/// restore reuses.
 #[derive(Serialize, Deserialize)]
 struct Choices {
-    /// Makes this cluster differ from any other that is restored from the same backup.
+    /// A random id that distinguishes this cluster from any other that is restored from the same backup.
     id: String,
     backup: String,
     single_node: bool,
@@ -148,7 +151,9 @@ pub(crate) async fn run(data: &Path, options: Options, env: &Env) -> Result<()> 
     Ok(())
 }
 
-/// Tells the services that have not run yet what has happened, and lets them start.
+/// Writes the files that tell PlasmaVMC, Kindling and Aegis about the restore, then renames `restoring` to
+/// `restored`, which lets those services start. The rename comes last, so after a crash the next run writes
+/// the files again.
 fn hand_over(
     layout: &Layout,
     source: &Source,
@@ -174,7 +179,8 @@ fn hand_over(
     handover.drill_node = choices.drill.then(|| layout.spec.name.to_string());
     handover.keep_shared_volumes = choices.keep_shared_volumes;
     handover.not_restored = [choices.not_restored.clone(), lost].concat();
-    // Named after the incarnation, so that no other cluster acts on it.
+    // This marker tells Kindling that the recorded machines are lost. It is named after the incarnation, so
+    // that no other cluster acts on it.
     let lost_machines =
         pki::incarnation(layout).map_or_else(|| RESTORED_FILE.to_owned(), |own| own.to_string());
     let mut files = vec![
@@ -209,7 +215,8 @@ async fn start(layout: &Layout, options: &Options, env: &Env) -> Result<()> {
     sign_in::run(layout, &env.context).await.map(drop)
 }
 
-/// Waits for everything that needs no other machine. Also returns whether some of that keeps failing.
+/// Waits until all data that needs no other machine is restored. Returns the restore's status, and whether
+/// the wait ended because some of that data keeps failing.
 async fn wait_for_data(layout: &Layout) -> Result<(ClusterRestore, bool)> {
     let tls = rustls::ClientConfig::clone(&Identity::load(&layout.tls("root"))?.client_config());
     let server = Server {

@@ -23,7 +23,7 @@ use crate::cluster::layout::Layout;
 use crate::cluster::{guest_network, init, supervisor};
 use crate::failure::fail;
 
-/// Where the specs of all control-plane nodes are left for the operator.
+/// The directory in which the specs of all control-plane nodes are saved for the operator's reference.
 const SPECS_DIRECTORY: &str = "restored-specs";
 
 fn parse_specs(source: &Source) -> Result<Vec<NodeSpec>> {
@@ -35,7 +35,8 @@ fn parse_specs(source: &Source) -> Result<Vec<NodeSpec>> {
     source.metadata.specs.iter().map(parse).collect()
 }
 
-/// The spec of the node that this machine replaces.
+/// Returns the spec of the node that this machine replaces: the one given with `--node`, or by default the
+/// cluster's first node.
 fn choose_spec(specs: &[NodeSpec], options: &Options) -> Result<NodeSpec> {
     let wanted = specs
         .iter()
@@ -50,7 +51,8 @@ fn choose_spec(specs: &[NodeSpec], options: &Options) -> Result<NodeSpec> {
     })
 }
 
-/// Makes `spec` that of a first node on this machine. Returns what it had to drop.
+/// Turns `spec` into the spec of a cluster's first node on this machine. Returns descriptions of the settings
+/// that had to be dropped.
 fn adapt(spec: &mut NodeSpec, options: &Options, single_node: bool) -> Result<Vec<String>> {
     let mut dropped = Vec::new();
     let old_address = spec.address;
@@ -83,7 +85,8 @@ fn adapt(spec: &mut NodeSpec, options: &Options, single_node: bool) -> Result<Ve
         );
     }
     for (target, mut settings) in std::mem::take(&mut spec.overrides) {
-        // Its files are not in the backup, and Kindling does not start without its address.
+        // The network boot files are not in the backup, and Kindling does not start if the configured address
+        // is missing.
         if settings.remove("netboot").is_some() {
             dropped.push("network boot: publish it again with `hearth metal publish`".to_owned());
         }
@@ -108,7 +111,7 @@ fn adapt(spec: &mut NodeSpec, options: &Options, single_node: bool) -> Result<Ve
 }
 
 fn keeps_shared_volumes(layout: &Layout, options: &Options, source: &Source) -> Result<bool> {
-    // A drill restores them as local volumes.
+    // A drill restores shared volumes as local volumes.
     if options.drill {
         return Ok(false);
     }
@@ -125,14 +128,15 @@ fn keeps_shared_volumes(layout: &Layout, options: &Options, source: &Source) -> 
     }
 }
 
-/// Checks everything first, so that a refusal leaves the data directory as it is.
+/// Creates the node's data directory from the backup. All checks run first, so that a failed check leaves the
+/// directory unchanged.
 pub(super) async fn create(data: &Path, options: &Options, source: &Source) -> Result<(Layout, Choices)> {
     let specs = parse_specs(source)?;
     let before = Layout::new(data, choose_spec(&specs, options)?)?;
     let mut layout = before.clone();
-    // A machine with an address is one node.
+    // A machine with an address runs only one node, so several local nodes are merged into one.
     let single_node = options.single_node || (options.address.is_some() && before.spec.local_nodes > 1);
-    // No machine can join a drill without an address.
+    // Other machines cannot join a drill that has no address.
     let single_node = single_node || (options.drill && options.address.is_none());
     let mut not_restored = adapt(&mut layout.spec, options, single_node)?;
     for other in specs
@@ -166,12 +170,13 @@ pub(super) async fn create(data: &Path, options: &Options, source: &Source) -> R
     }
 
     if layout.data.join(RESTORING_FILE).exists() {
-        // What an interrupted attempt has left may be of another backup.
+        // An interrupted attempt may have left files from a different backup.
         for directory in ["pki", "conf"] {
             let _ = fs::remove_dir_all(layout.data.join(directory));
         }
     }
-    // As the old node, which marked its shared directory if it was the only machine.
+    // Use the original layout, so that the shared directory is marked as shared if the original cluster ran
+    // on a single machine.
     init::directories(&before)?;
     write_private(&layout.data.join(RESTORING_FILE), &serde_json::to_vec(&choices)?)?;
     write_private(&layout.data.join(STALE_LEASES_FILE), &[])?;
@@ -179,7 +184,7 @@ pub(super) async fn create(data: &Path, options: &Options, source: &Source) -> R
     pki::record_incarnation(&layout, &Incarnation::new(id, options.drill))?;
     download_chainfire(&layout, source).await?;
     if layout.spec.address.is_some() {
-        // The old machine's name is revoked.
+        // Use a new machine name, because the old machine's name is revoked.
         pki::name_machine(
             &layout,
             &format!("{:.54}-{:08x}", layout.spec.name.as_str(), rand::random::<u32>()),
@@ -236,7 +241,8 @@ async fn download_chainfire(layout: &Layout, source: &Source) -> Result<()> {
     durable::sync_new_file(&file, &path).with_context(cannot)
 }
 
-/// Does nothing to members that an earlier attempt has restored.
+/// Restores the Chainfire members' data directories. Members that an earlier attempt has restored are left
+/// unchanged.
 pub(super) async fn restore_chainfire(layout: &Layout, source: &Source, token: &str) -> Result<()> {
     let file = chainfire_file(layout);
     if !file.exists() {

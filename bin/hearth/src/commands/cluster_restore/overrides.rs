@@ -1,8 +1,8 @@
-//! The overrides in a node's spec that would lead a restored cluster to its original.
+//! Removes the configuration overrides that would connect a restored cluster to the original cluster.
 
 use toml::Table;
 
-/// Addresses of the cluster's own machines.
+/// Configuration keys that hold addresses of the cluster's machines.
 const ADDRESSES: &[&str] = &[
     "advertise",
     "audit_pd",
@@ -19,7 +19,7 @@ const ADDRESSES: &[&str] = &[
     "service.renew_certificate_at",
     "sign_at",
 ];
-/// Storage that the original is still using during a drill.
+/// Configuration keys for storage that the original cluster is still using during a drill.
 const IN_USE: &[&str] = &["backup_dir", "ceph", "pools", "service.data_dir", "shared_dir"];
 
 fn remove_key(settings: &mut Table, key: &str) -> Option<toml::Value> {
@@ -29,7 +29,8 @@ fn remove_key(settings: &mut Table, key: &str) -> Option<toml::Value> {
     }
 }
 
-/// Removes them from the overrides of one role or process, and returns their keys.
+/// Removes the address keys, and in a drill the storage keys, from the overrides of one role or process.
+/// Returns the removed keys.
 pub(super) fn remove(settings: &mut Table, is_drill: bool) -> Vec<&'static str> {
     let keys = ADDRESSES
         .iter()

@@ -14,6 +14,7 @@ use crate::output::note;
 
 const LIST_HINT: &str = "the same command with --list shows the backups";
 
+/// The cluster backup that is being restored.
 pub(super) struct Source {
     pub(super) repository: Repository,
     pub(super) manifest: Manifest,
@@ -32,7 +33,8 @@ pub(super) fn failed(error: BackupError) -> anyhow::Error {
     fail(kind, error.to_string(), hint)
 }
 
-/// Opens the repository. A relative directory is made absolute in `target`, which the servers get too.
+/// Opens the repository. A relative directory in `target` is made absolute, because `target` is later passed
+/// to the servers.
 pub(super) async fn open(target: &mut BackupTargetCreate) -> Result<Repository> {
     let location = if let Some(bucket) = target.s3.clone() {
         let credentials = target.s3_credentials.clone().unwrap_or_default();
@@ -60,7 +62,7 @@ pub(super) async fn open(target: &mut BackupTargetCreate) -> Result<Repository> 
         .map_err(failed)
 }
 
-/// The readable cluster backups, oldest first, and the number of unreadable ones.
+/// Returns the readable cluster backups, oldest first, and the number of unreadable ones.
 async fn all(repository: &Repository) -> Result<(Vec<(Manifest, Metadata)>, usize)> {
     let mut backups = Vec::new();
     let mut problems = Vec::new();
@@ -94,7 +96,8 @@ pub(super) async fn list(repository: &Repository) -> Result<Vec<ClusterBackup>> 
     Ok(all(repository).await?.0.iter().map(summary).collect())
 }
 
-/// Leaves the choice to the user if the newest backup is partial, or lacks the disks that an `older` one has.
+/// Fails, so that the user has to choose a backup, if the newest one is partial or lacks disks that an
+/// `older` one has.
 fn check_complete(id: &str, newest: &Metadata, older: &[(Manifest, Metadata)]) -> Result<()> {
     let completeness = |metadata: &Metadata| (metadata.disks, metadata.omitted.is_empty());
     let better = older
@@ -121,7 +124,8 @@ fn check_complete(id: &str, newest: &Metadata, older: &[(Manifest, Metadata)]) -
 }
 
 impl Source {
-    /// The backup `wanted`, or else the newest if that is beyond doubt.
+    /// Selects the backup with the given id. Without an id, selects the newest backup, but fails if there is
+    /// any reason to doubt that it is the right one.
     pub(super) async fn choose(repository: Repository, wanted: Option<&str>) -> Result<Self> {
         let (mut backups, unreadable) = all(&repository).await?;
         backups.retain(|(manifest, _)| wanted.is_none_or(|wanted| manifest.id == wanted));
@@ -172,7 +176,8 @@ impl Source {
         self.repository.extract(&self.manifest, name, out).await
     }
 
-    /// The roles of each node of the lost cluster, as `hearth node token create` takes them.
+    /// Returns the roles of each node of the lost cluster, in the syntax of `hearth node token create
+    /// --roles`.
     pub(super) fn nodes(&self) -> BTreeMap<String, &'static str> {
         let control = &self.metadata.specs;
         let compute = &self.metadata.compute_nodes;

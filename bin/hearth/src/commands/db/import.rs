@@ -16,7 +16,7 @@ use crate::commands::databases::told;
 use crate::failure::fail;
 use crate::output::{Progress, note};
 
-/// Progress is shown after so many keys.
+/// The progress line is updated each time this many more keys have been processed.
 const PROGRESS_KEYS: u64 = 50_000;
 
 #[derive(Serialize)]
@@ -94,7 +94,7 @@ pub(super) async fn run(env: &Env, args: DbImport) -> Result<()> {
     let name = args.name.as_str();
     let source = source(&args)?;
     let (pd, identity) = operator(env)?;
-    // First, so that a wrong address leaves no empty database behind.
+    // Connect to the source first, so that a wrong address leaves no empty database behind.
     let import = Import::open(&source).await.map_err(failed)?;
     let keyspace = match pd.keyspace(name).await {
         Err(Error::NoKeyspace(_)) => {

@@ -1,5 +1,5 @@
-//! `hearth db get`, `put`, `delete-key` and `scan`. The operator talks to the stores; everybody else uses the gateway, with
-//! their own permissions.
+//! `hearth db get`, `put`, `delete-key` and `scan`. The operator connects directly to the stores. Other users
+//! go through the gateway, with their own permissions.
 
 use std::ffi::{OsStr, OsString};
 use std::fmt::Write as _;
@@ -18,7 +18,7 @@ use crate::commands::databases::told;
 use crate::failure::fail;
 use crate::output::{Format, note, print, table};
 
-/// Standard input is read up to this: twice the largest value, for hexadecimal, and a little more.
+/// Size limit for standard input: a little more than twice the largest value, to allow for hexadecimal.
 const MAX_INPUT_BYTES: u64 = 17 << 20;
 
 impl From<KeyMode> for Mode {
@@ -30,7 +30,7 @@ impl From<KeyMode> for Mode {
     }
 }
 
-/// The bytes of an argument.
+/// Returns the bytes of a key or value argument, decoding hexadecimal if `is_hex` is set.
 pub(super) fn argument(text: &OsStr, is_hex: bool) -> Result<Vec<u8>> {
     decode(text.as_encoded_bytes(), is_hex)
 }
@@ -48,7 +48,7 @@ fn decode(given: &[u8], is_hex: bool) -> Result<Vec<u8>> {
     })
 }
 
-/// Hearth's own databases are written only by their services.
+/// Rejects writes to Hearth's internal databases, which only their services may modify.
 pub(super) fn check_writable(name: &str, keyspace: KeyspaceId) -> Result<()> {
     if [IAM, METRICS].contains(&keyspace) {
         let message = format!("the database `{name}` belongs to Hearth and cannot be written to");
@@ -61,7 +61,7 @@ pub(super) fn check_writable(name: &str, keyspace: KeyspaceId) -> Result<()> {
     Ok(())
 }
 
-/// A store's refusal says by itself what to do.
+/// Adds a hint if the outcome of a write is unknown. The stores' other errors already say what to do.
 fn failed(error: Error) -> anyhow::Error {
     match error {
         Error::Unknown(_) => fail(
@@ -91,7 +91,7 @@ impl Keys {
         ))
     }
 
-    /// The bytes of the key that a command names.
+    /// Decodes the key argument of a command.
     fn key(&self, key: &DbKey) -> Result<Vec<u8>> {
         let bytes = argument(&key.key, key.keys.hex)?;
         if bytes.is_empty() && matches!(self, Keys::Gateway(_)) {
@@ -116,7 +116,7 @@ impl Keys {
         }
     }
 
-    /// Up to `limit` pairs, and whether more follow.
+    /// Returns up to `limit` pairs, and whether more follow.
     async fn list(
         &self,
         prefix: &[u8],
@@ -150,7 +150,8 @@ impl Keys {
     }
 }
 
-/// A pair for programs. What is not UTF-8 text, or with `--hex` everything, is in the field that ends in `_hex`.
+/// A key-value pair in machine-readable output. Bytes that are not valid UTF-8, or all bytes with `--hex`, go
+/// into the `_hex` field instead.
 #[derive(Debug, PartialEq, Serialize)]
 struct Shown {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -180,7 +181,7 @@ impl Shown {
     }
 }
 
-/// Bytes for people: text, with `\xNN` for control characters and for what is not UTF-8.
+/// Formats bytes for display: as text, with `\xNN` escapes for control characters and invalid UTF-8.
 fn readable(bytes: &[u8], is_hex: bool) -> String {
     if is_hex {
         return hex::encode(bytes);

@@ -1,4 +1,4 @@
-//! `hearth dns key`.
+//! `hearth dns key`: manages TSIG keys.
 
 use anyhow::Result;
 use flashdns_client::DnsClient;
@@ -27,12 +27,13 @@ impl Row for KeyDetails {
             self.algorithm.clone(),
             self.owner.clone(),
             if self.transfer { "yes" } else { "no" }.to_owned(),
-            Vec::from_iter(limits.map(|(what, values)| format!("{what} {}", values.join(",")))).join("; "),
+            Vec::from_iter(limits.map(|(label, values)| format!("{label} {}", values.join(",")))).join("; "),
             if self.revoked { "revoked" } else { "active" }.to_owned(),
         ]
     }
 }
 
+/// Creates a key. If the server rejects the ordinary token, retries with a token that may create credentials.
 pub(super) async fn create(
     env: &Env,
     client: &DnsClient,

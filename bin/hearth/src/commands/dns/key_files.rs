@@ -1,4 +1,4 @@
-//! Reads DNSSEC key files for an import. The server interprets them.
+//! Reads DNSSEC key files for an import. Their contents are parsed by the server.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -16,7 +16,8 @@ fn text(path: &Path) -> Result<String> {
     text_file::read_lossy("DNSSEC key file", path, MAX_FILE_BYTES)
 }
 
-/// Reads each key once. BIND keeps a key in `.private`, `.key` and `.state` files of one name; any of them stands for the key.
+/// Reads each key once. BIND stores a key in `.private`, `.key` and `.state` files with the same stem, and
+/// the path of any of them selects the key.
 pub(super) fn read(paths: &[PathBuf], role: Option<KeyRole>) -> Result<Vec<ImportedKey>> {
     let mut keys = Vec::new();
     let mut seen = BTreeSet::new();
@@ -34,7 +35,8 @@ pub(super) fn read(paths: &[PathBuf], role: Option<KeyRole>) -> Result<Vec<Impor
             if !seen.insert(private.clone()) {
                 continue;
             }
-            // An unreadable private key must be an error, not a key that is only published.
+            // An unreadable private key must be an error. Otherwise the key would silently be imported as
+            // publish-only.
             key.private_key = private.try_exists()?.then(|| text(&private)).transpose()?;
             key.dnskey = public.try_exists()?.then(|| text(&public)).transpose()?;
         } else {
