@@ -5,8 +5,8 @@
 //!
 //! Entry points: [`Config`], [`run`]; [`Server`] to bind the ports first; [`openapi_json`].
 //!
-//! Invariants: every change is authorized for its caller; no query runs through this crate, which `release` leaves
-//! unoptimised.
+//! Invariants: every change is authorized for its caller. No DNS query passes through this crate, because the
+//! `release` profile does not optimise it.
 
 mod api;
 pub mod server;

@@ -1,4 +1,4 @@
-//! A FlashDNS process: binds its ports, starts its tasks.
+//! Starts a FlashDNS process: binds its ports and spawns its tasks.
 
 use std::{io, net::SocketAddr, sync::Arc};
 
@@ -57,45 +57,30 @@ use crate::{
     updates,
 };
 
-/// Attempts to find a port that is free over TCP and UDP, when port 0 was asked for.
+/// Maximum number of retries to find a port that is free for both TCP and UDP, when port 0 is configured.
 const PORT_ATTEMPTS: usize = 16;
 
 /// Why a server could not start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The configuration cannot be used.
     #[error("invalid configuration")]
     Settings(#[from] SettingsError),
-    /// The zones cannot be made from the configuration.
     #[error("cannot create the zones")]
     Zones(#[from] ZoneError),
-    /// Certificate or key cannot be used.
     #[error("cannot load the TLS identity")]
     Tls(#[from] TlsError),
-    /// The certificate for DNS over TLS and HTTPS cannot be used.
     #[error("cannot load `tls_certificate`")]
     Certificate(#[from] CertificateError),
-    /// The file that seals TSIG secrets.
     #[error("cannot load the seal key")]
     Seal(#[from] KeyFileError),
-    /// A Chainfire endpoint is not an address.
     #[error("invalid Chainfire endpoints")]
     Chainfire(#[source] chainfire_client::Error),
-    /// A DNS port cannot be bound.
     #[error("cannot listen for DNS on {address}; {}", bind_hint(.source))]
-    Dns {
-        /// The address asked for.
-        address: SocketAddr,
-        /// What the system said.
-        source: io::Error,
-    },
-    /// The API's port is taken.
+    Dns { address: SocketAddr, source: io::Error },
     #[error(transparent)]
     Api(#[from] BindError),
-    /// The system has no randomness.
     #[error("cannot generate secrets")]
     Randomness(#[source] io::Error),
-    /// The data folder cannot be made.
     #[error("cannot create the data directory")]
     Folder(#[source] io::Error),
 }
@@ -136,10 +121,8 @@ pub struct Server {
 }
 
 impl Server {
-    /// Checks the configuration, reads the last state and binds every port. Nothing is answered yet.
-    ///
-    /// # Errors
-    /// [`StartError`] names what cannot be used.
+    /// Validates the configuration, loads the saved state and binds every port. Nothing is served until
+    /// [`Self::start`].
     pub async fn bind(config: &Config) -> Result<Self, StartError> {
         let zones = Arc::new(config.flashdns.zones()?);
         let identity = Identity::load(&config.tls)?;
@@ -206,14 +189,13 @@ impl Server {
         let cookies = Arc::new(ArcSwap::from_pointee(own));
         let copies: Arc<ArcSwap<SecondaryZones>> = Arc::default();
         let kept = (zones.all(), copies.clone(), published.clone());
-        let made = Forwarder::new(
+        let (forwarder, questions) = Forwarder::new(
             &config.flashdns,
             &addresses,
             kept,
             cookies.clone(),
             metrics.clone(),
         )?;
-        let (forwarder, questions) = made;
         let tap = config.flashdns.dnstap_socket.clone().map(|socket| {
             let identity = config.service.name.clone();
             Tap::new(socket, identity, metrics.dnstap_dropped.clone())
@@ -270,39 +252,40 @@ impl Server {
         })
     }
 
-    /// Addresses that answer DNS, in the order of the configuration.
+    /// Returns the bound addresses for plain DNS, in configuration order.
     #[must_use]
     pub fn dns_addresses(&self) -> &[SocketAddr] {
         &self.addresses
     }
 
-    /// Addresses that answer DNS in TLS, as bound.
+    /// Returns the bound addresses for DNS over TLS.
     #[must_use]
     pub fn dot_addresses(&self) -> Vec<SocketAddr> {
         let addresses = self.dot.iter().filter_map(|listener| listener.local_addr().ok());
         addresses.collect()
     }
 
-    /// Addresses that answer DNS over HTTPS, as bound.
+    /// Returns the bound addresses for DNS over HTTPS.
     #[must_use]
     pub fn doh_addresses(&self) -> Vec<SocketAddr> {
         self.doh.iter().map(|port| port.address).collect()
     }
 
-    /// Address of the API.
+    /// Returns the bound address of the API.
     #[must_use]
     pub fn api_address(&self) -> SocketAddr {
         self.api.local_addr()
     }
 
-    /// What signatures and keys of zones go by; it can be set apart from the system's.
+    /// Returns the clock that signatures and key rollovers use. It can be offset from the system clock.
     #[must_use]
     pub fn clock(&self) -> Clock {
         self.shared.clock.clone()
     }
 
-    /// Starts every task in `tasks` and returns; they end with the group. The API decides with `authorizer`, or
-    /// else with one that watches Aegis's policy; names are answered without either.
+    /// Spawns all tasks in `tasks` and returns; they end with the group. The API authorizes requests with
+    /// `authorizer`, or else with a new one that watches Aegis's policy. DNS queries are answered without an
+    /// authorizer.
     pub fn start(self, tasks: &Tasks, authorizer: Option<Authorizer>) {
         let (events, queue) = mpsc::channel::<Event>(QUEUE);
         let (mark, due) = watch::channel(0);
@@ -353,8 +336,8 @@ impl Server {
         }
         let run = deferred::run(self.shared.clone(), self.questions, tasks.clone());
         tasks.spawn("forward", Kind::Critical, run);
-        if let Some(told) = self.told {
-            tasks.spawn("dnstap", Kind::Critical, dnstap::run(told, tasks.clone()));
+        if let Some(receiver) = self.told {
+            tasks.spawn("dnstap", Kind::Critical, dnstap::run(receiver, tasks.clone()));
         }
         let keep = history::keep(self.client.clone(), tasks.clone());
         tasks.spawn("history", Kind::Critical, keep);
@@ -369,7 +352,7 @@ impl Server {
         let note = feed::note_zones(self.client.clone(), Zones::clone(&self.zones), tasks.clone());
         tasks.spawn("zones", Kind::Background, note);
         let (notify_requests, requests) = mpsc::channel(notify::QUEUE);
-        // The secondaries of a restore drill's zones are the original's.
+        // In a restore drill, the zones' secondaries belong to the original cluster and must not be notified.
         if !self.identity.is_drill() {
             let run = notify::run(
                 self.shared.clone(),
@@ -436,7 +419,7 @@ impl Server {
     }
 }
 
-/// The REST interface before it runs.
+/// The inputs of the task that serves the REST API.
 struct Api {
     zones: Arc<Zones>,
     client: Client,
@@ -507,7 +490,8 @@ impl Api {
     }
 }
 
-/// Binds one address over TCP, and over UDP with as many sockets as threads. With port 0 both get the same.
+/// Binds an address for TCP, and for UDP with one socket per thread. With port 0, both protocols get the same
+/// port.
 fn bind_both(
     address: SocketAddr,
     others: &[SocketAddr],
@@ -529,7 +513,7 @@ fn bind_both(
 /// Runs a FlashDNS process until its tasks are asked to stop.
 ///
 /// # Errors
-/// [`StartError`] when it cannot start; later failures end the task group.
+/// Returns [`StartError`] if the server cannot start. Later failures end the task group.
 pub fn run(config: Config, tasks: Tasks) -> RoleFuture<StartError> {
     Box::pin(async move {
         let server = Server::bind(&config).await?;

@@ -1,10 +1,11 @@
-//! Dynamic updates (RFC 2136): from a signed message to one transaction.
+//! Dynamic updates (RFC 2136): turns a signed message into one transaction.
 //!
 //! ```text
-//!   listener ── Job ──> here: the key's share ── replay check ── find the zone ── prerequisites and changes as one edit
+//!   listener ── UpdateJob ──> per-key limits ── replay check ── find the zone ── prerequisites and changes as one edit
 //! ```
-//! A key acts with the permissions of the principal that made it, within its limits, name by name: what the API would refuse
-//! is refused here. An update is made wholly or not at all, and its reply is sent when this server answers with it.
+//! A key acts with the permissions of the principal that created it, restricted to the key's scope and
+//! checked for each name, so an update can do nothing that the API would refuse. An update is atomic, and its
+//! reply is sent once this server serves the change.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -44,10 +45,10 @@ use tokio::sync::mpsc;
 
 use crate::api::{App, CREATE, DELETE, Editor, LIST, REQUESTS, ZoneRef};
 
-/// The most names that an update's audit record lists.
+/// Maximum number of names in an update's audit record.
 const MAX_AUDITED_NAMES: usize = 8;
 
-/// Works on updates until the stop.
+/// Processes updates until shutdown.
 pub(crate) async fn run(
     app: App,
     shared: SyncArc<ServerContext>,
@@ -64,7 +65,7 @@ pub(crate) async fn run(
         };
         let Some(job) = job else { return Ok(()) };
         let share = shares.of(job.known.key.name(), now_s());
-        // The key has too many updates waiting: its sender tries again.
+        // If the key has too many pending updates, drop this one. The sender will retry.
         let Ok(place) = share.pending.clone().try_acquire_owned() else {
             continue;
         };
@@ -79,7 +80,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Does an update, records it in the audit log, and returns its response code.
+/// Applies an update, records it in the audit log, and returns its response code.
 async fn audited_update(app: &App, outbox: &Outbox, share: &KeyShare, job: &UpdateJob) -> u16 {
     let origin = Origin {
         operation: "dynamic_update".to_owned(),
@@ -105,6 +106,7 @@ async fn audited_update(app: &App, outbox: &Outbox, share: &KeyShare, job: &Upda
     }
 }
 
+/// Sets the action, target and detail of the update's audit record.
 fn describe(job: &UpdateJob, update: &Update, project: Option<hearth_types::ProjectId>) {
     let names: Vec<String> = update
         .names()
@@ -117,10 +119,11 @@ fn describe(job: &UpdateJob, update: &Update, project: Option<hearth_types::Proj
     access::describe("dns.record.update", target, project, detail);
 }
 
+/// Applies an update unless it is a duplicate, and sends the signed reply.
 async fn finish(app: &App, outbox: &Outbox, shared: &ServerContext, share: &KeyShare, mut job: UpdateJob) {
     let started_s = now_s();
     let code = match share.recall(job.signer.last_mac(), started_s) {
-        // A repetition, by the sender for want of a reply, or by somebody else: the same reply, nothing done.
+        // The message is a retransmission or a replay. Send the same reply without applying it again.
         Memory::Answered(code) => code,
         Memory::Full => rcode::SERVFAIL,
         Memory::New => {
@@ -136,7 +139,7 @@ async fn finish(app: &App, outbox: &Outbox, shared: &ServerContext, share: &KeyS
     transfer::refuse(&job.message, code, &mut reply);
     job.signer.sign(&mut reply, now_s());
     match job.reply_to {
-        // A client that has gone needs no reply.
+        // The send fails only if the client has disconnected.
         ReplyTo::Stream(reply_to) => drop(reply_to.send(reply)),
         ReplyTo::Datagram(socket, client) => {
             if socket.send_to(&reply, client).is_err() {
@@ -146,7 +149,7 @@ async fn finish(app: &App, outbox: &Outbox, shared: &ServerContext, share: &KeyS
     }
 }
 
-/// Logs why an update fails, and returns its response code.
+/// Logs why an update failed, and returns its response code.
 fn failure(job: &UpdateJob, error: &ApiError) -> u16 {
     let key = job.known.key.name();
     let actor = &job.known.owner_name;
@@ -168,22 +171,23 @@ fn failure(job: &UpdateJob, error: &ApiError) -> u16 {
     }
 }
 
-/// What each name of an update needs, whether or not the update changes it in the end.
+/// Returns the permissions that each name of an update requires, whether or not the update ends up changing
+/// the name.
 fn required_permissions(update: &Update) -> BTreeMap<DnsName, BTreeSet<&'static str>> {
     let mut required: BTreeMap<DnsName, BTreeSet<_>> = BTreeMap::new();
     for change in update.changes() {
         let action = if change.adds() { CREATE } else { DELETE };
         required.entry(change.name().clone()).or_default().insert(action);
     }
-    // Prerequisites tell what stands at a name.
+    // A prerequisite reveals a name's records, so it requires the permission to list them.
     for name in update.names() {
         required.entry(name.clone()).or_insert_with(|| [LIST].into());
     }
     required
 }
 
-/// Checks the prerequisites against what is answered, which includes the `generated` records of running VMs, and applies the
-/// changes.
+/// Checks the prerequisites against the served records, which include the `generated` records of running VMs,
+/// and then applies the changes.
 fn apply(update: &Update, generated: &BTreeMap<DnsName, Vec<RrSet>>, names: &mut Names) -> Result<(), u16> {
     let mut sets: BTreeMap<DnsName, Vec<RrSet>> = names
         .iter()
@@ -203,7 +207,8 @@ fn apply(update: &Update, generated: &BTreeMap<DnsName, Vec<RrSet>>, names: &mut
     Ok(())
 }
 
-/// A key with the limits that it has in a zone, whose metadata can admit it.
+/// Returns the key with its effective scope in a zone. A key from the PowerDNS API has access only to the
+/// zones whose metadata lists it.
 fn key_in(zone: &ZoneRef, key: &KnownKey) -> KnownKey {
     let listed = zone
         .primary()
@@ -220,7 +225,7 @@ fn key_in(zone: &ZoneRef, key: &KnownKey) -> KnownKey {
 }
 
 impl App {
-    /// Does an update; the error is the response code.
+    /// Applies an update. The error is the response code.
     async fn update(&self, share: &KeyShare, job: &UpdateJob) -> Result<(), u16> {
         debug_assert!(is_update(&job.message));
         let update = Update::read(&job.message)?;
@@ -266,6 +271,7 @@ impl App {
             ),
         };
         let generated = generated.map_err(|error| failure(job, &error))?;
+        // The edit can return only an `ApiError`, so it passes the RCODE of a failure through this variable.
         let code = AtomicU16::new(rcode::NOERROR);
         let edit = |names: &mut Names| {
             code.store(rcode::NOERROR, Relaxed);
@@ -288,7 +294,8 @@ impl App {
         }
     }
 
-    /// Of the zones with this name that the key reaches, the public one comes first.
+    /// Selects the zone that an update addresses. Among the zones with this name that the key may use, the
+    /// public one takes precedence.
     fn zone_of_update(&self, ctx: &OpContext, job: &UpdateJob, name: &DnsName) -> Result<ZoneRef, u16> {
         if self.zones.has_apex(name) {
             return Ok(ZoneRef::Cluster(name.clone()));

@@ -15,7 +15,8 @@ use crate::store::{
     state::{Change, Source},
 };
 
-/// How long a change waits for the other source to be known as far. Then it goes without: the other may be silent for long.
+/// How long a change is held back until the other source has reached its revision. After that the change is
+/// released anyway, because the other source may be silent for a long time.
 const HOLD: Duration = Duration::from_millis(50);
 
 impl From<KeyValue> for Entry {
@@ -39,7 +40,7 @@ impl From<WatchEvent> for Change {
     }
 }
 
-/// The revision that an event made.
+/// Returns the revision at which the event happened.
 pub(crate) fn revision(event: &WatchEvent) -> i64 {
     match event {
         WatchEvent::Put { kv, .. } => kv.mod_revision,
@@ -47,14 +48,17 @@ pub(crate) fn revision(event: &WatchEvent) -> i64 {
     }
 }
 
-/// Whether a list of its source, made at one of these revisions, holds an event's outcome already.
+/// Returns whether the listing of the event's source already reflects the event. `listed` has the revision of
+/// each source's listing.
 pub(crate) fn is_listed(listed: [i64; 2], event: &WatchEvent) -> bool {
     let at = Source::of(event.key()).map(|source| listed[source as usize]);
     at.is_some_and(|at| revision(event) <= at)
 }
 
-/// What the store held at `base`: what it held when it was listed, with the changes since `base` undone. `None`: they do
-/// not tell it all. Changes of one source are in order.
+/// Reconstructs the contents at revision `base` by reverting `changes` from the listed entries. The changes
+/// of each source must be in revision order.
+///
+/// Returns `None` if the history is found to be incomplete or does not match the listing.
 pub(crate) fn rewind(
     mut held: Entries,
     listed: [i64; 2],
@@ -80,10 +84,11 @@ pub(crate) fn rewind(
     is_all.then_some(held)
 }
 
-/// Changes of both sources on their way into the order of their revisions.
+/// Merges the changes of both sources into revision order.
 #[derive(Debug, Default)]
 pub(crate) struct Order {
     waiting: BTreeMap<i64, Vec<Change>>,
+    /// When the current wait began; `None` if no change is pending.
     since: Option<Instant>,
 }
 
@@ -94,17 +99,19 @@ impl Order {
         same.push(event.into());
     }
 
-    /// The newest revision that waits.
+    /// Returns the highest revision among the pending changes.
     pub(crate) fn newest(&self) -> Option<i64> {
         self.waiting.keys().next_back().copied()
     }
 
-    /// When changes go that still wait then.
+    /// Returns the time at which all pending changes are released, even if a source is still behind.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         self.since.map(|since| since + HOLD)
     }
 
-    /// What may go when both sources are known up to a revision; and up to which revision all has gone then.
+    /// Removes the changes up to `known`, the revision that both sources have reached, or all changes if the
+    /// deadline has passed. Returns the revision up to which changes are now released, and the changes in
+    /// order.
     pub(crate) fn take(&mut self, known: i64, now: Instant) -> (i64, Vec<Change>) {
         let is_late = self.deadline().is_some_and(|deadline| deadline <= now);
         let newest = self.newest().filter(|_| is_late);
@@ -163,13 +170,14 @@ mod tests {
             put(brief.clone(), None),
             delete(brief, 14),
             put(made.clone(), None),
-            // Behind the list: it is not undone, for it is not in there.
+            // This deletion is newer than the listing, so there is nothing to revert.
             delete(stays.clone(), 17),
         ];
         let now = entries([stays.clone(), new, made]);
         let wanted = entries([stays, old, gone]);
         assert_eq!(rewind(now.clone(), [16; 2], 10, &events), Some(wanted));
-        // With any of them missing there is no telling, but for the two that leave nothing.
+        // A missing put is detected. A missing deletion (index 1) leaves no trace in the listing, so it is
+        // not.
         for missing in [0, 1, 4] {
             let mut some = events.to_vec();
             some.remove(missing);

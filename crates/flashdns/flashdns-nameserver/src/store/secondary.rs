@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! /flashdns/v1/secondary/ZONE   JSON: the primaries, and the TSIG key to query them with (StoredSecondary)
-//! /flashdns/v1/onward/ZONE      JSON (Onward). Separate, so that a change causes no transfer, and older releases serve the zone
+//! /flashdns/v1/onward/ZONE      JSON: who may transfer the zone from this server (OutboundTransferConfig)
 //! ```
 
 use std::{
@@ -21,28 +21,30 @@ use tokio::sync::{Notify, watch};
 use super::{maps, policy::Policy};
 use crate::model::ZoneOptions;
 
+/// Key prefix of the [`Onward`] entries. They have their own keys so that changing one does not trigger a
+/// transfer, and so that older releases can still serve the zone.
 pub(crate) const ONWARD_PREFIX: &str = "/flashdns/v1/onward/";
-/// Definitions begin with this.
+/// Key prefix of the secondary zones' configurations.
 pub(crate) const PREFIX: &str = "/flashdns/v1/secondary/";
 /// Version of [`StoredSecondary`] that is written. A reader refuses a newer one.
 const VERSION: u32 = 1;
 const FORMAT: Format = Format::new("the secondary zone", VERSION);
-/// Zones that are copied.
+/// Maximum number of secondary zones, including catalog members.
 pub const MAX_ZONES: usize = 100_000;
 
-/// Where a zone is kept.
+/// Where and how a secondary zone is transferred from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SecondaryConfig {
-    /// The revision of its last change; for a catalog's member, a hash of its node. When it changes, the zone is transferred
-    /// again in full.
+    /// The revision at which the configuration last changed; for a catalog member, a hash of its member node.
+    /// When this value changes, the zone is transferred again in full.
     pub since: i64,
-    /// Servers that have it; all are asked whether there is something new.
+    /// The primary servers. A refresh checks all of them for a newer serial.
     pub primaries: Vec<SocketAddr>,
-    /// Name of the key that queries are signed with.
+    /// Name of the TSIG key that signs the queries.
     pub key: Option<DnsName>,
-    /// It lists other zones, which are copied too (RFC 9432).
+    /// Whether this is a catalog zone, whose members are also transferred (RFC 9432).
     pub is_catalog: bool,
-    /// The catalog that it is a member of.
+    /// The catalog zone that lists this zone, if any.
     pub catalog: Option<DnsName>,
 }
 
@@ -55,7 +57,7 @@ pub struct Onward {
     pub key_owners: Vec<Subject>,
 }
 
-/// What Chainfire holds about secondary zones.
+/// The configuration of all secondary zones, as stored in Chainfire.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Settings {
     pub(crate) zones: OrdMap<DnsName, SecondaryConfig>,
@@ -63,7 +65,8 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
-    /// Takes an entry, or (`None`) its deletion. One that cannot be read counts as absent.
+    /// Applies a put (`entry` is its value and revision) or a deletion (`None`). An unreadable entry is
+    /// treated as absent.
     pub(crate) fn set(&mut self, key: &[u8], entry: Option<(&[u8], i64)>) -> Result<(), SecondaryError> {
         if let Some(zone) = zone_after(ONWARD_PREFIX, key) {
             self.onward.remove(&zone);
@@ -91,7 +94,7 @@ struct StoredSecondary {
     catalog: bool,
 }
 
-/// Why a stored definition cannot be used.
+/// Why a stored secondary zone configuration cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum SecondaryError {
     #[error("the zone name is not in canonical form")]
@@ -112,11 +115,12 @@ pub fn onward_key(zone: &DnsName) -> String {
     format!("{ONWARD_PREFIX}{zone}")
 }
 
-/// Whether a key is one of the [`Settings`].
+/// Returns whether the key belongs to the [`Settings`].
 pub(crate) fn is_key(key: &[u8]) -> bool {
     key.starts_with(PREFIX.as_bytes()) || key.starts_with(ONWARD_PREFIX.as_bytes())
 }
 
+/// Parses the zone name that follows `prefix` in a key. Only the canonical spelling is accepted.
 fn zone_after(prefix: &str, key: &[u8]) -> Option<DnsName> {
     let text = std::str::from_utf8(key).ok()?.strip_prefix(prefix)?;
     text.parse()
@@ -125,6 +129,7 @@ fn zone_after(prefix: &str, key: &[u8]) -> Option<DnsName> {
 }
 
 impl SecondaryConfig {
+    /// Encodes the configuration for storage.
     pub fn value(&self) -> Result<Vec<u8>, serde_json::Error> {
         serde_json::to_vec(&StoredSecondary {
             version: VERSION,
@@ -134,7 +139,8 @@ impl SecondaryConfig {
         })
     }
 
-    /// A zone that this catalog lists at a node.
+    /// Derives the configuration of a member zone from this catalog's. `node` is the member node that lists
+    /// the zone.
     pub(crate) fn member(&self, catalog: &DnsName, node: &DnsName) -> Self {
         let hash = digest(&SHA256, node.wire());
         Self {
@@ -161,18 +167,19 @@ impl SecondaryConfig {
     }
 }
 
-/// How a copy fares on this server.
+/// The refresh status of a secondary zone on this server.
 #[derive(Clone, Debug, Default)]
 pub struct Status {
-    /// When a primary last said that it is up to date, in seconds since 1970.
+    /// When a primary last confirmed that the zone is up to date, in Unix seconds.
     pub refreshed_s: Option<u64>,
-    /// Why none does now.
+    /// Why the zone currently cannot be refreshed.
     pub problem: Option<String>,
     /// Why a catalog's list of members cannot be used.
     pub catalog_problem: Option<String>,
 }
 
-/// The link to the task that refreshes a zone. It lasts from the zone's creation to its deletion.
+/// Handle of the task that refreshes a zone. The same handle is used from the zone's creation to its
+/// deletion.
 #[derive(Debug)]
 pub struct Refresh {
     status: Mutex<Status>,
@@ -200,15 +207,15 @@ impl Refresh {
     }
 }
 
-/// The node of each zone in a catalog.
+/// Maps each member zone of a catalog to its member node (RFC 9432).
 pub(crate) type Members = OrdMap<DnsName, DnsName>;
 
-/// New records of a zone, for the state task.
+/// A zone's new records, which its refresh task sends to the state task.
 #[derive(Debug)]
 pub struct Refreshed {
     pub(crate) refresh: Arc<Refresh>,
     pub(crate) records: Arc<SecondaryTree>,
-    /// What a catalog lists; `None`: the same as before.
+    /// For a catalog zone, its members. `None` leaves the members unchanged.
     pub(crate) members: Option<Members>,
 }
 
@@ -220,10 +227,11 @@ pub struct SecondaryZone {
     pub onward: Arc<Onward>,
     pub records: Arc<SecondaryTree>,
     pub refresh: Arc<Refresh>,
+    /// Cache for [`Self::sorted_names`].
     pub(super) sorted: std::sync::OnceLock<Vec<Box<str>>>,
 }
 
-/// A version never changes, so it equals only itself.
+/// A version is immutable, so versions are compared by identity.
 impl PartialEq for SecondaryZone {
     fn eq(&self, other: &Self) -> bool {
         std::ptr::eq(self, other)
@@ -238,7 +246,7 @@ impl SecondaryZone {
         }
     }
 
-    /// All names in the order of their text.
+    /// Returns all names of the zone, sorted by their presentation format.
     pub fn sorted_names(&self) -> &[Box<str>] {
         self.sorted.get_or_init(|| {
             let names = self.records.tree().names_within(&self.name);
@@ -264,16 +272,17 @@ pub enum Exclusion {
     OtherCatalog(DnsName),
 }
 
-/// All secondary zones. Clones share what has not changed.
+/// All secondary zones. Cloning is cheap, because the maps are persistent.
 #[derive(Clone, Debug, Default)]
 pub struct SecondaryZones {
     /// By [`DnsName::sort_key`].
     pub(crate) by_name: OrdMap<Vec<u8>, Arc<SecondaryZone>>,
-    /// The zones that are left out, each with the catalog that lists it, or else with its own name.
+    /// The excluded zones. Each reason is paired with its source: the catalog that lists the zone, or the
+    /// zone's own name if it is configured directly.
     pub excluded: OrdMap<DnsName, Vec<(DnsName, Exclusion)>>,
-    /// The state is loaded, and the members of every catalog are known.
+    /// Whether the state is loaded and the members of every catalog are known.
     pub(crate) is_complete: bool,
-    /// Names in all zones.
+    /// Total number of names in all zones.
     pub(crate) names: usize,
 }
 

@@ -1,16 +1,24 @@
-//! The DNS entries of Chainfire and the catalog built from them. No I/O: the feed pushes entries in, and
+//! The DNS entries in Chainfire and the catalog built from them. No I/O: the feed pushes entries in, and
 //! snapshots come out.
 //!
-//! The serial is a Chainfire revision, and all servers must come to the same one. A server goes through the store's last
-//! hour when it starts (`State::anew`, changes, then [in place](State::replace) of the state before), so it has the
-//! serials and the journal of one that was there all the time. What came before that hour shows in the newest revision
-//! among the entries and in the mark at `record::SERIAL_KEY`: deletions leave no entry, so whoever sees one is
-//! due (`State::mark_due`) to write its revision into the mark.
+//! # Serials
 //!
-//! When one source is silent for long, a change may come after a newer one of the other. Then the records
-//! are right but the serial was already told without them: the server is unsettled (`State::take_unsettled`) and writes
-//! `record::SETTLE_KEY`, whose revision becomes everybody's next serial. Between, and whenever the serial moves
-//! other than by a change seen in its order, the journal knows nothing and secondaries get whole zones.
+//! The SOA serial is a Chainfire revision, and all servers must compute the same one. At startup a server
+//! replays the last hour of Chainfire's history: it builds a new state with `State::anew`, applies the
+//! changes, and [swaps it in](State::replace). It then has the same serials and journal as a server that
+//! never stopped.
+//!
+//! For anything older, the serial is the maximum of the entries' revisions and the serial marker at
+//! `record::SERIAL_KEY`. A deletion leaves no entry, so a server that observes one writes the deletion's
+//! revision into the marker (`State::mark_due`).
+//!
+//! # Out-of-order changes
+//!
+//! If one source is silent for a long time, one of its changes may arrive after a newer change of the other
+//! source. The records are then correct, but the current serial has already been published without that
+//! change. The server becomes *unsettled* (`State::take_unsettled`) and writes `record::SETTLE_KEY`, whose
+//! revision becomes the next serial on all servers. Until then, and whenever the serial moves other than
+//! through an in-order change, the journal is reset and secondaries get full transfers.
 
 mod primaries;
 
@@ -48,10 +56,10 @@ use crate::{
     zones::ZoneError,
 };
 
-/// What is watched.
+/// A key prefix in Chainfire that is watched.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Source {
-    /// Our own zones and records.
+    /// FlashDNS's own zones and records.
     Zones,
     /// Names of running VMs.
     Names,
@@ -74,7 +82,7 @@ impl Source {
     }
 }
 
-/// One change of the store.
+/// A put or deletion in Chainfire.
 #[derive(Clone, Debug)]
 pub enum Change {
     Put(Entry),
@@ -90,25 +98,29 @@ impl Change {
     }
 }
 
+/// The name server's view of Chainfire. Owned by the state task.
 #[derive(Debug)]
 pub struct State {
     zones: Arc<Zones>,
-    /// Keys of the domain's own names begin with this.
+    /// Key prefix of the names stored in the domain's own zone.
     domain_prefix: String,
     catalog: Catalog,
     primaries: PrimaryZones,
     primaries_changed: bool,
     table: ZoneTable,
-    /// Names below a label that could be a project's, which the domain holds.
+    /// Names stored in the domain's zone that are at or below a label which could be a project's zone.
     common: BTreeSet<DnsName>,
     entries: Entries,
+    /// Chainfire's cluster ID; 0 until it is known.
     cluster: u64,
-    /// The serial as a revision: never falls while the cluster stays the same.
+    /// The serial as a revision. It never decreases while the cluster ID stays the same.
     serial_revision: i64,
-    /// The serial that a server which lists now would come to.
+    /// The serial that another server would compute from a listing taken now. After a deletion it is below
+    /// `serial_revision` until the serial marker is written.
     shown: i64,
-    /// Revision up to which the store is known; 0: it never was.
+    /// The revision up to which all changes are applied; 0 until Chainfire has been listed.
     revision: i64,
+    /// Whether the state was restored from disk.
     restored: bool,
     metrics: Metrics,
     sealer: Option<Arc<Sealer>>,
@@ -117,13 +129,15 @@ pub struct State {
     secrets: Option<Secrets>,
     secondaries: secondary::Settings,
     journal: Arc<Mutex<Journal>>,
-    /// The serial moved without a change that was seen.
+    /// Set when the serial moved in a way that a journal step cannot describe, so the journal must be reset.
     jumped: bool,
+    /// Set when a change arrived out of order; see the module documentation.
     unsettled: bool,
     signatures: dnssec::Cache,
-    /// Zones that ought to be signed and cannot be.
+    /// Zones that should be signed but whose key set is unusable.
     unsignable: BTreeSet<DnsName>,
-    /// Entries of the past that cannot be read, and why: they may have been mended since.
+    /// While history is being replayed, the unreadable entries and their errors. They are reported only
+    /// afterwards, because a later change may fix them.
     unread: Option<BTreeMap<Bytes, String>>,
 }
 
@@ -132,23 +146,23 @@ pub struct State {
 pub struct Listed {
     pub name: DnsName,
     pub data: NameData,
-    /// The records of a running VM rather than stored ones.
+    /// Whether the records belong to a running VM rather than being stored in the zone.
     pub is_vm: bool,
 }
 
-/// Some names of a zone.
+/// One page of a zone's names.
 #[derive(Debug)]
 pub struct NamePage {
     pub names: Vec<Listed>,
-    /// There are names behind the last one.
+    /// Whether more names follow this page.
     pub more: bool,
-    /// Names stored in the whole zone.
+    /// Number of names stored in the whole zone.
     pub stored: usize,
-    /// Bytes of their keys and values.
+    /// Total size of those names' keys and values.
     pub stored_bytes: usize,
 }
 
-/// A key or value that has to be passed over.
+/// Why an entry is skipped.
 #[derive(Debug, thiserror::Error)]
 enum EntryError {
     #[error(transparent)]
@@ -221,18 +235,18 @@ impl State {
         }
     }
 
-    /// What changed lately; shared with whoever serves transfers.
+    /// Returns the journal of recent changes, which is shared with the code that serves transfers.
     pub fn journal(&self) -> Arc<Mutex<Journal>> {
         self.journal.clone()
     }
 
-    /// The keys, when they changed since the last look.
+    /// Returns the TSIG keys if they have changed since the last call.
     pub(crate) fn take_keys(&mut self) -> Option<Keyring> {
         let stored = |key: &str| self.entries.get(key.as_bytes()).map(|entry| entry.value);
         std::mem::take(&mut self.keys_changed).then(|| key_source::attach(&self.keys, stored))
     }
 
-    /// The secrets of cookies, when they changed since the last look.
+    /// Returns the DNS cookie secrets if they have changed since the last call.
     pub(crate) fn take_secrets(&mut self) -> Option<Secrets> {
         self.secrets.take()
     }
@@ -247,12 +261,13 @@ impl State {
         self.table.install(refreshed);
     }
 
-    /// Whether the serial was told without a change that it should have had.
+    /// Returns and clears the flag that a serial was published without a change that belongs to it.
     pub(crate) fn take_unsettled(&mut self) -> bool {
         std::mem::take(&mut self.unsettled)
     }
 
-    /// Takes over what was saved before the restart; `parsed` has the stored records of its entries already.
+    /// Restores the state that was saved before a restart. `parsed` is the catalog from the parse cache,
+    /// which already has the entries' stored records.
     pub fn restore(&mut self, saved: Saved, parsed: Option<Catalog>) {
         self.cluster = saved.cluster;
         if let Some(parsed) = parsed {
@@ -274,7 +289,7 @@ impl State {
         self.restored = true;
     }
 
-    /// What to save.
+    /// Returns the part of the state that is saved to disk.
     pub(crate) fn saved(&self) -> Saved {
         Saved {
             cluster: self.cluster,
@@ -283,7 +298,7 @@ impl State {
         }
     }
 
-    /// What to save beside it.
+    /// Returns the contents for the parse cache, or `None` if the state is too small to need one.
     pub(crate) fn parsed(&self) -> Option<Parsed> {
         parse_cache::is_worthwhile(&self.entries).then(|| Parsed {
             zones: self.zones.clone(),
@@ -291,12 +306,12 @@ impl State {
         })
     }
 
-    /// Whether there is anything to answer from.
+    /// Returns whether the state has been loaded, either from disk or from Chainfire.
     pub(crate) fn is_filled(&self) -> bool {
         self.restored || self.revision > 0
     }
 
-    /// The revision up to which the store is known.
+    /// Returns the revision up to which all changes are applied.
     pub fn revision(&self) -> i64 {
         self.revision
     }
@@ -307,20 +322,21 @@ impl State {
         snapshot.with_primaries(Arc::new(self.table.served.clone()))
     }
 
-    /// The mark that has to be written for other servers to come to our serial.
+    /// Returns the revision to write into the serial marker, if a server that lists now would compute a lower
+    /// serial than this one.
     pub(crate) fn mark_due(&self) -> Option<i64> {
         (self.serial_revision > self.shown).then_some(self.serial_revision)
     }
 
-    /// What names would answer with if these records were stored at them.
+    /// Returns the record sets that each name would serve if the given sets were stored at it.
     pub(crate) fn answers(&self, stored: Vec<(DnsName, Vec<RrSet>)>) -> BTreeMap<DnsName, Vec<RrSet>> {
         let answer =
             |(name, stored): (DnsName, Vec<RrSet>)| (name.clone(), self.catalog.served_with(&name, stored));
         stored.into_iter().map(answer).collect()
     }
 
-    /// Names of a zone in the order of their text, behind `after`: those stored and, in a project's zone,
-    /// those of its running VMs.
+    /// Lists a zone's names after `after`, sorted by their presentation format. A project's zone also
+    /// includes the names of its running VMs.
     pub fn list(&self, zone: &DnsName, after: Option<&str>, limit: usize) -> NamePage {
         let prefix = record::zone_prefix(zone);
         let is_behind = |name: &DnsName| after.is_none_or(|after| *name.to_string() > *after);
@@ -350,7 +366,8 @@ impl State {
             names.retain(|listed| is_behind(&listed.name));
             names.sort_by_cached_key(|listed| (listed.name.to_string(), listed.is_vm));
         }
-        // A name that is stored and runs is listed twice; a page does not end between the two.
+        // A name that has both stored records and a running VM is listed twice. Do not split the pair across
+        // pages.
         let mut end = limit.min(names.len());
         while end > 0
             && names
@@ -373,8 +390,8 @@ impl State {
         }
     }
 
-    /// What the store held at a revision, as a state of its own. The changes since then are for it; then it
-    /// [replaces](Self::replace) this one. Both share the names that they have in common.
+    /// Builds a separate state from Chainfire's contents at `revision`. The caller applies the later changes
+    /// to it and then passes it to [`Self::replace`]. Both states share the memory of unchanged names.
     pub(crate) fn anew(&self, cluster: u64, revision: i64, entries: Entries) -> Self {
         let is_same_cluster = self.cluster == cluster;
         if self.cluster != 0 && !is_same_cluster {
@@ -400,10 +417,12 @@ impl State {
         next.entries = entries;
         next.primaries.hosts_revision = revision;
         next.load_primaries();
-        // What was told here before that revision, and is now known from here only.
+        // The new state must not fall below a serial that this server published up to `revision`, even if the
+        // listing no longer accounts for that serial.
         let told = self.serial_revision;
         if is_same_cluster && told <= revision && next.serial_revision <= told {
-            // Something may have gone while nobody looked; no entry and no mark tells when.
+            // If the entries differ, something may have been deleted while no server was watching. Neither an
+            // entry nor the marker records when, so use the revision of the listing.
             next.serial_revision = if is_same { told } else { revision };
         } else if !is_same_cluster && self.cluster != 0 && told < revision {
             // The entries of a restored backup have old revisions, but secondaries only follow a serial that rises.
@@ -415,12 +434,14 @@ impl State {
         next
     }
 
-    /// Takes the `new` entries into a state that has only the catalog of the `old`. Whether both are the same but for the mark.
+    /// Loads the `new` entries into a state whose catalog still reflects the `old` entries. Returns whether
+    /// both sets of entries are equal, ignoring the serial marker.
     fn turn(&mut self, old: &Entries, new: &Entries) -> bool {
         let is_mark = |entry: &Entry| *entry.key == *record::SERIAL_KEY.as_bytes();
         let mut old = old.iter().peekable();
         let mut is_same = true;
-        // Behind the last one, all that is left of the old is gone.
+        // Merge the two sorted sequences. The final `None` removes the old entries that remain after the last
+        // new one.
         for entry in new.iter().map(Some).chain([None]) {
             while let Some(gone) = old.next_if(|old| entry.as_ref().is_none_or(|new| old.key < new.key)) {
                 is_same &= is_mark(&gone);
@@ -440,7 +461,8 @@ impl State {
         is_same
     }
 
-    /// Gives way to a state that has caught up.
+    /// Replaces this state with one that has caught up, and reports that state's deferred errors. The zone
+    /// table is retained, because transferred records are not in Chainfire.
     pub fn replace(&mut self, mut next: Self) {
         for (key, why) in next.unread.take().unwrap_or_default() {
             if next.entries.get(&key) != self.entries.get(&key) {
@@ -449,20 +471,22 @@ impl State {
         }
         next.count_unsignable();
         std::mem::swap(&mut next.table, &mut self.table);
-        // Others hold this journal.
+        // Other tasks hold clones of the journal's `Arc`, so replace only its contents.
         let journal = std::mem::take(&mut *lock(&next.journal));
         *lock(&self.journal) = journal;
         next.journal = self.journal.clone();
         *self = next;
     }
 
-    /// Notes what changed at one revision, for incremental transfers.
+    /// Records the changes of one revision in the journal, for incremental transfers. `before` is the serial
+    /// revision before those changes.
     fn close_step(&mut self, before: i64) {
         let step = self.catalog.take_changes(self.serial_revision);
         let jumped = std::mem::take(&mut self.jumped);
         let mut journal = lock(&self.journal);
         if self.serial_revision <= before {
             if !step.is_empty() {
+                // The records changed but the serial did not, so the change arrived out of order.
                 journal.restart(None);
                 self.unsettled = true;
             }
@@ -473,7 +497,7 @@ impl State {
         }
     }
 
-    /// Applies changes in order; the store is known up to `revision` then.
+    /// Applies changes in order, and marks the state as current up to `revision`.
     pub fn changed(&mut self, revision: i64, changes: Vec<Change>) {
         let mut before = self.serial_revision;
         let mut step = None;
@@ -513,7 +537,7 @@ impl State {
         self.revision = self.revision.max(revision);
     }
 
-    /// Does what an entry says.
+    /// Applies an entry according to its key, and raises the serial.
     fn put(&mut self, entry: &Entry) {
         let key = &entry.key;
         let value = &entry.value;
@@ -530,7 +554,8 @@ impl State {
             self.jumped = true;
             (Ok(()), mod_revision)
         } else if *key == *inputs::KEY.as_bytes() {
-            // Until now, secondaries may have got their signatures from an earlier release.
+            // Until this key first appears, secondaries may have received their signatures from an earlier
+            // release.
             self.jumped |= self.entries.get(key).is_none();
             self.catalog.set_inputs(inputs::parse(value));
             (Ok(()), mod_revision)
@@ -570,7 +595,7 @@ impl State {
     /// Replaces the stored records of a name.
     fn set_records(&mut self, key: &[u8], name: &DnsName, sets: Vec<RrSet>) {
         if self.zones.has_apex(name) {
-            // Steps hold no SOA, and a new one may move the serial.
+            // Journal steps do not contain the SOA, and a new SOA may change the serial.
             let soa = |sets: &[RrSet]| sets.iter().find(|set| set.rtype() == Rtype::SOA).cloned();
             self.jumped |= soa(&self.catalog.stored(name)) != soa(&sets);
         }
@@ -578,7 +603,8 @@ impl State {
         self.catalog.set_records(name, sets);
     }
 
-    /// Guests see all names of the domain, also those that look like another project's.
+    /// Tracks names of the domain's zone that look as if they belonged to a project. All guests can resolve
+    /// these, whatever their project.
     fn note_common(&mut self, key: &[u8], exists: bool) {
         let domain = &self.zones.domain;
         if !key.starts_with(self.domain_prefix.as_bytes()) {
@@ -599,13 +625,13 @@ impl State {
         }
     }
 
-    /// The values of some keys.
+    /// Returns the current value of each key.
     pub fn values(&self, keys: &[String]) -> Vec<Option<Bytes>> {
         let value = |key: &String| self.entries.get(key.as_bytes()).map(|entry| entry.value);
         keys.iter().map(value).collect()
     }
 
-    /// The serial is at least this, for every server that lists.
+    /// Raises the serial to at least a revision that any server would also derive from a listing.
     fn reach(&mut self, reached: i64) {
         self.shown = self.shown.max(reached);
         self.serial_revision = self.serial_revision.max(reached);
@@ -643,7 +669,7 @@ impl State {
             Err(error) => (broken(), Some(error)),
         };
         self.catalog.set_signing(&zone, Some(signing));
-        // Signatures stand in no step: who has the zone with or without them needs it whole.
+        // Journal steps do not contain signatures, so secondaries need a full transfer after the keys change.
         self.jumped = true;
         match error {
             None => self.unsignable.remove(&zone),
@@ -659,7 +685,8 @@ impl State {
         self.metrics.unsignable.set(count);
     }
 
-    /// Puts an entry's records in place. One that cannot be read counts as absent, on every server alike.
+    /// Loads an entry's records into the catalog. An unreadable entry is treated as absent, so that all
+    /// servers agree.
     fn take(&mut self, key: &Bytes, value: &Bytes) -> Result<(), EntryError> {
         let read = self.read(key, value);
         match read {
@@ -708,7 +735,7 @@ impl State {
         }
     }
 
-    /// Takes away what a key stood for.
+    /// Removes the effect of the entry with this key.
     fn withdraw(&mut self, key: &[u8]) {
         if key == inputs::KEY.as_bytes() {
             return self.catalog.set_inputs(Default::default());
@@ -726,7 +753,7 @@ impl State {
             return;
         }
         if secondary::is_key(key) {
-            // An invalid key was reported when it came.
+            // An invalid key was already reported when it was put.
             let _ = self.secondaries.set(key, None);
             return;
         }
@@ -781,7 +808,7 @@ impl State {
     }
 }
 
-/// Whether all that a key's entry says stands in the catalog.
+/// Returns whether the key holds a name's records or addresses. Such an entry affects only the catalog.
 fn is_of_name(key: &[u8]) -> bool {
     key.starts_with(record::ZONES.as_bytes()) || Source::of(key) == Some(Source::Names)
 }
@@ -790,6 +817,7 @@ fn lock(journal: &Mutex<Journal>) -> MutexGuard<'_, Journal> {
     journal.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// The parsed value of a name's entry.
 enum Content {
     Records(DnsName, Vec<RrSet>),
     Host(DnsName, Vec<Host>),
@@ -817,7 +845,7 @@ mod tests {
         State::new(Arc::new(zones), Metrics::default(), None).unwrap()
     }
 
-    /// The store holds this at a revision, and nothing came since.
+    /// Loads `entries` as Chainfire's contents at `revision`, with no later changes.
     fn list(state: &mut State, revision: i64, entries: Vec<Entry>) {
         let next = state.anew(state.cluster, revision, Entries::from_iter(entries));
         state.replace(next);
@@ -891,7 +919,8 @@ mod tests {
                 members: None,
             });
         };
-        // When the listed zone was last changed, what is sent while the list catches up, and what is served then.
+        // Each case has the revision of the zone's configuration in the new listing, the serial that is
+        // transferred while the new state catches up, and the expected serial.
         for (made, meanwhile, served) in [
             (Some(5), None, Some(1)),
             (Some(5), Some(2), Some(2)),
@@ -985,7 +1014,7 @@ mod tests {
             .write(true)
             .open(folder.path().join("parsed"))
             .unwrap();
-        // Its end is lost, then zeros stand there.
+        // Truncate the file, then extend it again so that it ends in zeros.
         let whole = file.metadata().unwrap().len();
         for length in [whole - 8, whole] {
             file.set_len(length).unwrap();
@@ -999,7 +1028,7 @@ mod tests {
                 .collect()
         };
         assert!(all(&after) == all(&before));
-        // What stood there for VMs has not become stored.
+        // The cache must not turn VM records into stored records.
         for state in [&mut before, &mut after] {
             state.changed(11, vec![gone("n1", 11), gone("b", 11)]);
         }
@@ -1059,7 +1088,7 @@ mod tests {
         assert_eq!(steps(&restarted, 17, 17), None);
         let mut next = restarted.anew(0, 10, Entries::from_iter([vm("a", "10.77.0.1", 5)]));
         next.changed(18, changes());
-        // Meanwhile the last state is answered from.
+        // The restored state is served while the new one catches up.
         assert_eq!(served(&restarted, "c.p.h.i"), [Rtype::A]);
         restarted.replace(next);
         for state in [&old, &restarted] {
@@ -1068,7 +1097,7 @@ mod tests {
             assert_eq!(steps(state, 12, 15), Some(vec![15]));
         }
         assert!(Arc::ptr_eq(&held, &restarted.journal));
-        // An entry that was bad and is not any more is no news; one that still is, is.
+        // An unreadable entry is reported only if it is still unreadable after the replay.
         let bad = |mod_revision| Entry {
             value: "{".into(),
             ..vm("d", "10.77.0.4", mod_revision)
@@ -1102,7 +1131,7 @@ mod tests {
         assert_eq!(steps(5, 13), Some(vec![11, 12, 13]));
         assert_eq!(steps(11, 13), Some(vec![12, 13]));
         assert_eq!(steps(4, 13), None);
-        // The mark that its own deletion made due tells nothing new.
+        // A marker for a deletion that this server has seen leaves the journal intact.
         let mark = |value: &'static str, mod_revision| {
             Change::Put(Entry {
                 key: record::SERIAL_KEY.into(),
@@ -1112,10 +1141,11 @@ mod tests {
         };
         state.changed(14, vec![mark("13", 14)]);
         assert_eq!(steps(5, 13), Some(vec![11, 12, 13]));
-        // One that raises the serial does: another server saw what this one did not.
+        // A marker that raises the serial resets the journal: another server saw a change that this one
+        // missed.
         state.changed(16, vec![mark("15", 16)]);
         assert_eq!((steps(13, 15), steps(15, 15)), (None, Some(vec![])));
-        // A change that comes late has no serial of its own until all have settled.
+        // An out-of-order change gets no new serial until the settle key is written.
         let entry = |key: &'static str, value: &'static str, mod_revision| {
             Change::Put(Entry {
                 key: key.into(),

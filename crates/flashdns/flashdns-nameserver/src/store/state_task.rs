@@ -27,60 +27,63 @@ use crate::{
     },
 };
 
-/// Events waiting for the state task.
+/// Capacity of the state task's event channel.
 pub const QUEUE: usize = 256;
-/// At most one save in this time.
+/// Minimum time between the starts of two saves.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
-/// The pause after a save that failed.
+/// Delay before a failed save is retried.
 const SAVE_RETRY: Duration = Duration::from_secs(10);
-/// A save writes everything. So that a large state is not written all the time, this many times as long as one took passes
-/// before the next.
+/// The pause after a save is at least this multiple of its duration. A save writes the whole state, so a
+/// large state would otherwise be written continuously.
 const SAVE_PAUSE: u32 = 50;
-/// Exists while the server is stopped, if it saved everything before.
+/// Marker file that is written at shutdown once the whole state is saved, and removed at startup. Its absence
+/// indicates a crash.
 const STOPPED_FILE: &str = "stopped";
 /// After a crash the saved state lacks the last changes, so it is served only if Chainfire takes longer than this.
 const CATCH_UP_GRACE: Duration = Duration::from_secs(3);
-/// Callers that may wait for a revision at once; further ones do not wait.
+/// Maximum number of callers that wait for a revision. Further callers do not wait.
 const MAX_WAITERS: usize = 1024;
 
-/// All that reaches the state task.
+/// A message to the state task.
 #[derive(Debug)]
 pub enum Event {
-    /// What the store held at a revision. Nobody is to see it before all that came since has followed.
+    /// Chainfire's contents at a past revision. They are not served until the later changes have been applied
+    /// (`CaughtUp`).
     Listed {
         cluster: u64,
         revision: i64,
         entries: Entries,
     },
-    /// The next changes; without any: there are none up to this revision.
+    /// The next changes, up to `revision`. An empty list reports progress only.
     Changed { revision: i64, changes: Vec<Change> },
-    /// All that the store holds now is told.
+    /// All changes up to the present have been sent.
     CaughtUp,
-    /// Which sources can be followed.
+    /// Whether the watch of each [`Source`] is live.
     Live([bool; 2]),
-    /// The API wants names of a zone.
+    /// Requests a page of a zone's names.
     List {
         zone: DnsName,
         after: Option<String>,
         limit: usize,
         reply: oneshot::Sender<NamePage>,
     },
-    /// An update wants to know what names would answer with if these records were stored at them.
+    /// Requests the record sets that each name would serve if the given sets were stored at it. Used by
+    /// dynamic updates.
     Answers {
         stored: Vec<(DnsName, Vec<RrSet>)>,
         reply: oneshot::Sender<BTreeMap<DnsName, Vec<RrSet>>>,
     },
-    /// The API wants the values of some keys.
+    /// Requests the current value of each key.
     Values {
         keys: Vec<String>,
         reply: oneshot::Sender<Vec<Option<bytes::Bytes>>>,
     },
-    /// A secondary zone has new records, or has expired. The reply comes when that is served.
+    /// A secondary zone has new records, or has expired. The reply is sent once the change is served.
     Refreshed {
         zone: Refreshed,
         reply: oneshot::Sender<()>,
     },
-    /// The API wants to know when a revision of our own records is served here.
+    /// Requests a reply once this server serves `revision`.
     Served {
         revision: i64,
         reply: oneshot::Sender<()>,
@@ -89,30 +92,34 @@ pub enum Event {
 
 pub struct StateTask {
     pub state: State,
-    /// What takes the state's place once it has caught up.
+    /// The state that is replaying history. It replaces `state` once it has caught up.
     pub next: Option<State>,
     pub published: Arc<ArcSwap<Snapshot>>,
     pub metrics: Metrics,
     pub health: Health,
+    /// Directory in which the state is saved.
     pub folder: PathBuf,
+    /// Requests a write of the serial marker with this revision.
     pub mark: watch::Sender<i64>,
+    /// Incremented to request a write of the settle key.
     pub settle: watch::Sender<u64>,
     pub serial: watch::Sender<u32>,
     pub keys: Arc<ArcSwap<Keyring>>,
     pub primaries: Arc<ArcSwap<PrimaryZones>>,
     pub cookies: cookies::SharedSecrets,
     pub secondaries: Arc<ArcSwap<SecondaryZones>>,
-    /// Moves with every snapshot.
+    /// Signalled whenever a snapshot is published.
     pub snapshots: watch::Sender<()>,
     pub live: [bool; 2],
     pub waiters: Vec<(i64, oneshot::Sender<()>)>,
 }
 
 impl StateTask {
-    /// Runs until the stop; the last state is saved then.
+    /// Runs until shutdown, then saves the final state.
     #[hearth_service::boxed]
     pub async fn run(mut self, mut events: mpsc::Receiver<Event>, tasks: Tasks) -> Result<(), TaskError> {
         let stopped = self.folder.join(STOPPED_FILE);
+        // After a crash, the saved state is withheld until Chainfire has caught up or the grace period ends.
         let mut is_held = std::fs::remove_file(&stopped).is_err();
         if !is_held {
             self.publish();
@@ -155,7 +162,7 @@ impl StateTask {
         }
         dirty |= saving.is_some() && !finished(&mut saving).await;
         if !is_held && (!dirty || finished(&mut Some(self.save())).await) {
-            // Without it, the next start only waits for Chainfire.
+            // If this write fails, the only effect is that the next start waits for Chainfire.
             let _ = std::fs::write(stopped, "");
         }
         Ok(())
@@ -200,7 +207,7 @@ impl StateTask {
                 limit,
                 reply,
             } => {
-                // A caller that has gone needs no answer.
+                // The send fails only if the caller no longer waits for the reply.
                 let _ = reply.send(self.state.list(&zone, after.as_deref(), limit));
                 return false;
             }
@@ -231,8 +238,8 @@ impl StateTask {
         true
     }
 
-    /// Swaps in the state as it is now, once there is anything to answer from: before that every question
-    /// is refused, so that no resolver learns that a name does not exist.
+    /// Publishes a snapshot of the current state. Does nothing until the state is loaded: before that all
+    /// queries are refused, so that no resolver caches a false NXDOMAIN.
     fn publish(&mut self) {
         if !self.state.is_filled() {
             return;
@@ -270,7 +277,7 @@ impl StateTask {
         }
     }
 
-    /// Notes which sources can be followed, and says so when that changes.
+    /// Records which watches are live, and logs each transition.
     fn set_live(&mut self, live: [bool; 2]) {
         let was_live = std::mem::replace(&mut self.live, live);
         for source in Source::ALL {
@@ -289,6 +296,7 @@ impl StateTask {
         self.metrics.feeds.set(i64::try_from(live).unwrap_or(0));
     }
 
+    /// Replies to the callers whose revision is now served.
     fn wake(&mut self) {
         let served = self.state.revision();
         for (_, reply) in self.waiters.extract_if(.., |(revision, _)| *revision <= served) {
@@ -296,6 +304,7 @@ impl StateTask {
         }
     }
 
+    /// Starts saving the state on a blocking thread. The task returns whether the save succeeded.
     fn save(&self) -> JoinHandle<bool> {
         let folder = self.folder.clone();
         let saved = self.state.saved();
@@ -311,10 +320,10 @@ impl StateTask {
     }
 }
 
-/// Whether the running save succeeds. Never ends when there is none.
+/// Waits for the running save and returns whether it succeeded. Never completes if no save is running.
 async fn finished(saving: &mut Option<JoinHandle<bool>>) -> bool {
     match saving {
-        // A save that panicked has said so; the next one follows.
+        // A panic has already been reported. Treat it as a failure, so that the save is retried.
         Some(handle) => handle.await.unwrap_or(false),
         None => std::future::pending().await,
     }

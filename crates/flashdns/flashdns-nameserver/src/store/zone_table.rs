@@ -3,7 +3,7 @@
 //! ```text
 //!   primary zones, settings of secondary zones, catalogs' members ── the names that changed ──> resolve ──> index for queries
 //! ```
-//! Transferred records are not in Chainfire, so the table outlives a new listing of it.
+//! Transferred records are not stored in Chainfire, so the table is retained when Chainfire is listed again.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,14 +25,16 @@ use crate::config::Zones;
 #[derive(Debug)]
 pub(crate) struct ZoneTable {
     built_in: Arc<Zones>,
+    /// Maximum number of secondary zones. Catalog members beyond it are excluded.
     limit: usize,
-    /// All catalogs have been loaded once.
+    /// Whether all catalogs have been loaded at least once.
     has_started: bool,
     primaries: PrimaryZones,
     settings: Settings,
     /// The members of each catalog; `None` until it is loaded.
     catalogs: BTreeMap<DnsName, Option<Members>>,
     pub(crate) secondaries: SecondaryZones,
+    /// The index that queries use: the primary and secondary zones under each name, in order of precedence.
     pub(crate) served: Primaries,
 }
 
@@ -50,7 +52,7 @@ impl ZoneTable {
         }
     }
 
-    /// Follows what has changed in Chainfire since the last call.
+    /// Applies the changes to primary zones and secondary zone settings since the last call.
     pub(crate) fn update(&mut self, primaries: &PrimaryZones, settings: &Settings) {
         let mut names = BTreeSet::new();
         for (old, new) in primaries.changes_since(&self.primaries) {
@@ -96,6 +98,7 @@ impl ZoneTable {
         }
     }
 
+    /// Resolves each name. If that frees capacity in a full table, the excluded zones are tried again.
     fn resolve_all(&mut self, names: &BTreeSet<DnsName>) {
         let mut was_full = false;
         for name in names {
@@ -111,7 +114,8 @@ impl ZoneTable {
         self.has_started |= self.secondaries.is_complete;
     }
 
-    /// Brings everything about one name up to date.
+    /// Recomputes the secondary zone, the exclusions and the query index for one name. `records`, if given,
+    /// replaces the zone's records.
     fn resolve(&mut self, name: &DnsName, records: Option<Arc<SecondaryTree>>) {
         let (definition, excluded) = self.choose(name);
         if excluded.is_empty() {
@@ -123,7 +127,8 @@ impl ZoneTable {
             self.secondaries.excluded.insert(name.clone(), excluded);
         }
         self.set_secondary(name, definition, records);
-        // A project's guests see its private zone first. No tenant's public zone displaces a secondary zone.
+        // A project's guests see its private zone first. A secondary zone takes precedence over any tenant's
+        // public zone.
         let private = self
             .primaries
             .named(name)
@@ -135,7 +140,8 @@ impl ZoneTable {
             .set(name, private.chain(secondary).chain(public).cloned().collect());
     }
 
-    /// Where a zone is transferred from, and the sources that are ignored. Its own settings come before any catalog's.
+    /// Returns the configuration that the zone is transferred with, and the sources that are ignored. The
+    /// zone's own configuration takes precedence over any catalog's.
     fn choose(&self, name: &DnsName) -> (Option<SecondaryConfig>, Vec<(DnsName, Exclusion)>) {
         match self.settings.zones.get(name) {
             Some(_) if self.built_in.is_reserved(name) => {
@@ -146,7 +152,8 @@ impl ZoneTable {
         }
         let mut chosen = None::<SecondaryConfig>;
         let mut excluded = Vec::new();
-        // A newcomer is ignored (RFC 9432, 5.2). While catalogs load in any order, that is the one with the newer settings.
+        // If several catalogs list the zone, the current one keeps it (RFC 9432, 5.2). During the initial
+        // load, catalogs arrive in any order, so the one with the oldest configuration wins.
         let current = self
             .secondaries
             .get(name)
@@ -181,6 +188,7 @@ impl ZoneTable {
         (chosen, excluded)
     }
 
+    /// Returns why a catalog member must not be served, if there is a reason.
     fn exclusion(&self, member: &DnsName) -> Option<Exclusion> {
         if self.built_in.is_reserved(member) {
             return Some(Exclusion::Reserved);
@@ -256,6 +264,7 @@ mod tests {
         text.parse().unwrap()
     }
 
+    /// Sets a catalog's members, and returns all exclusions as text.
     fn list(table: &mut ZoneTable, catalog: &str, members: &[&str]) -> Vec<String> {
         let zone = table.secondaries.get(&name(catalog)).unwrap().clone();
         table.install(Refreshed {

@@ -23,13 +23,15 @@ use crate::store::{persist, secondary::SecondaryZones};
 
 const MAGIC: &str = "flashdns-copy 2";
 
+/// The directory that holds the saved zones.
 #[derive(Clone)]
 pub(super) struct Files(PathBuf);
 
+/// A secondary zone as read from disk.
 pub(super) struct Saved {
     pub(super) records: SecondaryTree,
     pub(super) refreshed_s: u64,
-    /// It was transferred with earlier settings.
+    /// Whether the zone was transferred with earlier settings than the current ones.
     pub(super) is_inherited: bool,
 }
 
@@ -45,7 +47,7 @@ impl Files {
         Self(data.join("copies"))
     }
 
-    /// A name as text may be too long for a file name.
+    /// Returns the path of a zone's records. The name is hashed, because it may be too long for a file name.
     fn file(&self, zone: &DnsName, since: i64) -> PathBuf {
         self.0.join(hex::encode(digest(
             &SHA256,
@@ -59,10 +61,12 @@ impl Files {
             .with_extension("latest")
     }
 
+    /// Returns the file that the zone's link points to.
     fn linked(&self, zone: &DnsName) -> Option<PathBuf> {
         Some(self.0.join(fs::read_link(self.link(zone)).ok()?.file_name()?))
     }
 
+    /// Reads the copy that was transferred with these settings, or else the zone's latest copy.
     pub(super) fn read(&self, zone: &DnsName, since: i64) -> io::Result<Option<Saved>> {
         let own = self.file(zone, since);
         let inherited = self.linked(zone).filter(|_| !own.exists());
@@ -71,7 +75,7 @@ impl Files {
             return Ok(None);
         };
         let rows = CopyRows::read(body).ok_or_else(|| io::Error::other("the file holds no zone"))?;
-        // Earlier releases wrote no link.
+        // Earlier releases wrote no link, so create it if it is missing.
         if let Err(error) = self.point_to(zone, path) {
             tracing::warn!(%zone, %error, "cannot link the saved secondary zone");
         }
@@ -97,11 +101,13 @@ impl Files {
         self.touch(zone, refreshed_s)
     }
 
+    /// Records the time of the last refresh as the file's mtime.
     pub(super) fn touch(&self, zone: &DnsName, refreshed_s: u64) -> io::Result<()> {
         File::open(self.link(zone))?.set_modified(UNIX_EPOCH + Duration::from_secs(refreshed_s))
     }
 
-    /// Points a zone's link to `file`, and deletes the file that it named before.
+    /// Points a zone's link to `file`, and deletes the previous target. The link is replaced atomically and
+    /// durably before the deletion, so that a crash always leaves a readable copy.
     fn point_to(&self, zone: &DnsName, file: &Path) -> io::Result<()> {
         let link = self.link(zone);
         let name = file.file_name().unwrap_or_default();
@@ -123,7 +129,7 @@ impl Files {
             .try_for_each(|path| durable::remove_file(&path))
     }
 
-    /// Creates the directory, deletes unfinished files, and lists the others.
+    /// Creates the directory, deletes incomplete temporary files, and returns the paths of the other files.
     pub(super) fn prepare(&self) -> io::Result<HashSet<PathBuf>> {
         durable::create_dir_all(&self.0, durable::DEFAULT_DIR)?;
         let mut found = HashSet::new();
@@ -138,7 +144,8 @@ impl Files {
         Ok(found)
     }
 
-    /// Deletes those of the files whose zones were deleted while the server was down.
+    /// Deletes each of the given files that belongs to none of the zones, because its zone was deleted while
+    /// the server was down.
     pub(super) fn sweep(&self, mut found: HashSet<PathBuf>, zones: &SecondaryZones) -> io::Result<()> {
         for zone in zones.iter() {
             let own = [
@@ -188,7 +195,7 @@ mod tests {
     }
 
     fn transferred(zone: &DnsName) -> SecondaryTree {
-        // Two root names, and five numbers of four bytes.
+        // SOA RDATA: two root names and five 32-bit numbers.
         let soa = [&[0, 0][..], &[1; 20]].concat();
         let name_servers = RrSet::new(Rtype::NS, 60, vec![zone.wire().into()]).unwrap();
         SecondaryTree::empty(zone).apply(&ZoneCopy {
@@ -235,7 +242,7 @@ mod tests {
         fs::write(files.file(&zone, 1), "damaged\n").unwrap();
         assert!(files.read(&zone, 1).is_err());
 
-        // Until its next transfer, a zone with new settings has only the file that its link names.
+        // Until its next transfer, a zone with new settings has only the file that its link points to.
         files.sweep(found.clone(), &configured(&zone, 2)).unwrap();
         assert!(files.file(&zone, 1).exists());
         assert!(files.linked(&zone).is_some());

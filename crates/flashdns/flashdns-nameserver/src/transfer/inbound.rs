@@ -21,17 +21,17 @@ use tokio::{
 use super::remotes::{Remote, Route};
 use crate::{context::ServerContext, store::secondary::SecondaryConfig};
 
-/// Longest wait for a connection and the SOA.
+/// Timeout for connecting to a primary and receiving the SOA.
 const PROBE: Duration = Duration::from_secs(10);
-/// How long a primary has before the next one is asked as well.
+/// How long to wait for one primary before also querying the next.
 const HEAD_START: Duration = Duration::from_millis(250);
-/// Longest wait for one message.
+/// Timeout for sending or receiving one message.
 const REPLY: Duration = Duration::from_secs(30);
-/// Longest that all of it may take at one primary. Who sends a little now and then would else never end: the copy would
-/// not expire, and other zones would wait.
+/// Timeout for a whole transfer from one primary. Without it, a primary that trickles data could keep the
+/// transfer open forever, which would block other zones.
 const LOOK: Duration = Duration::from_secs(600);
 
-/// Why a primary is of no use.
+/// Why a zone cannot be refreshed from a primary.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum TransferError {
     #[error("cannot connect to {0}")]
@@ -58,19 +58,20 @@ pub(super) enum TransferError {
     Nobody,
 }
 
-/// Which serial of a primary is worth a transfer.
+/// Which of a primary's serials trigger a transfer, ordered from strictest to most permissive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Accept {
     Newer,
     /// The settings have changed, so the primaries may have other records under the same serial.
     SameOrNewer,
-    /// A catalog lists the zone under a new label, which makes it another zone (RFC 9432, 5.4).
+    /// A catalog lists the zone under a new label, which makes it a different zone (RFC 9432, 5.4).
     Any,
 }
 
-/// A zone after a transfer.
+/// The result of a successful transfer.
 pub(super) struct Transferred {
     pub(super) records: SecondaryTree,
+    /// Whether the primary sent the full zone rather than the changes.
     pub(super) is_whole: bool,
 }
 
@@ -80,14 +81,15 @@ pub(super) struct Check<'a> {
     pub(super) config: &'a SecondaryConfig,
     pub(super) records: &'a Arc<SecondaryTree>,
     pub(super) accept: Accept,
+    /// Signalled when a NOTIFY arrives for the zone.
     pub(super) wake: &'a Notify,
-    /// From then on, one primary's confirmation is enough.
+    /// After this time, one primary's confirmation ends the check without waiting for the others.
     pub(super) deadline: Instant,
 }
 
 impl Check<'_> {
-    /// Transfers the zone from the first primary that has something new. `None`: at least one has confirmed the copy, and none has
-    /// a newer one.
+    /// Transfers the zone from the first primary that has a newer version. Returns `None` if at least one
+    /// primary confirmed the current copy and no newer one was obtained.
     #[hearth_service::boxed]
     pub(super) async fn run(&self) -> Result<Option<Transferred>, TransferError> {
         let key = self.config.key.as_ref().map(|name| {
@@ -133,7 +135,8 @@ impl Check<'_> {
         }
     }
 
-    /// Asks the remaining primaries for their serials, side by side.
+    /// Queries the remaining primaries for their serials, concurrently with staggered starts. Returns the
+    /// first one that has a version to transfer, with its open connection.
     async fn find_newer<'a>(
         &'a self,
         round: &mut Round<'a>,
@@ -152,7 +155,7 @@ impl Check<'_> {
             };
             tokio::select! {
                 next = probes.next() => match next? {
-                    (_, Ok(Some(found))) => return Some(found),
+                    (_, Ok(Some(newer))) => return Some(newer),
                     (route, other) => {
                         outstanding -= usize::from(!round.confirmed.contains(&route));
                         repeatable.extend(other.is_ok().then_some(route));
@@ -160,7 +163,8 @@ impl Check<'_> {
                     }
                 },
                 () = sleep(HEAD_START), if waiting.len() > 0 => {}
-                // A silent primary's timeout must neither delay a NOTIFY nor let the zone expire.
+                // Waiting for an unresponsive primary must neither delay the handling of a NOTIFY nor let the
+                // zone expire. On a NOTIFY, query the primaries that have already confirmed again.
                 () = notified, if !repeatable.is_empty() => {
                     round.woken = Some(self.wake);
                     probes.extend(repeatable.drain(..).map(probe));
@@ -174,7 +178,7 @@ impl Check<'_> {
         None
     }
 
-    /// `None`: the primary has nothing new.
+    /// Queries one primary for its serial. Returns `None` if the primary has nothing new.
     async fn probe<'a>(
         &'a self,
         route: Route,
@@ -221,11 +225,14 @@ impl Check<'_> {
 
 /// The progress of a [`Check`].
 struct Round<'a> {
-    /// The route to each primary that is left, and the one to try if that fails.
+    /// The route to each remaining primary, with the fallback route to try if it fails.
     candidates: Vec<(Route, Option<Route>)>,
+    /// The most recent error, which is returned if no primary confirms the copy.
     error: Option<TransferError>,
+    /// The routes whose primaries confirmed that the copy is current.
     confirmed: Vec<Route>,
-    /// Set when a NOTIFY came meanwhile. Not every primary was asked after it, so another check follows.
+    /// Set if this check consumed a NOTIFY. Not every primary was queried after it, so `drop` signals it
+    /// again to trigger another check.
     woken: Option<&'a Notify>,
 }
 
@@ -238,12 +245,15 @@ impl Drop for Round<'_> {
 }
 
 impl Round<'_> {
+    /// Records the result of a route and removes it from the candidates. After a failure that the source
+    /// address may have caused, adds the fallback route.
     fn finish(&mut self, route: Route, result: Result<(), TransferError>) {
         let position = self.candidates.iter().position(|(first, _)| *first == route);
         let fallback = position.and_then(|at| self.candidates.remove(at).1);
         match result {
             Ok(()) => self.confirmed.extend(position.map(|_| route)),
-            // The primary has accepted the source; the fallback's refusal would hide the cause.
+            // The primary accepted this source address, so skip the fallback, whose refusal would hide the
+            // real cause.
             Err(error @ (TransferError::Older(..) | TransferError::Slow(_))) => self.error = Some(error),
             Err(TransferError::Reply(primary, why))
                 if !matches!(why, IncomingError::Refused(_) | IncomingError::NoZone) =>
@@ -258,7 +268,8 @@ impl Round<'_> {
     }
 }
 
-/// A zone's turn at a primary.
+/// An attempt to refresh one zone over one route. It holds a connection slot for the primary and a global
+/// one.
 struct Asked<'a> {
     check: &'a Check<'a>,
     zone: &'a DnsName,
@@ -273,7 +284,7 @@ impl Asked<'_> {
     async fn serial(&self) -> Result<(u32, Session), TransferError> {
         if let Some(stream) = self.remote.take_idle() {
             match self.serial_on(Session::new(stream)).await {
-                // The primary has closed the connection meanwhile.
+                // The primary has closed the idle connection.
                 Err(TransferError::Broken(..)) => {}
                 other => return other,
             }
@@ -288,6 +299,8 @@ impl Asked<'_> {
         Ok((serial, session))
     }
 
+    /// Transfers the zone, incrementally if possible. If the connection breaks or the IXFR fails, retries
+    /// once with AXFR on a new connection.
     #[hearth_service::boxed]
     async fn fetch(&self, session: Session) -> Result<Option<Transferred>, TransferError> {
         let have = self
@@ -374,8 +387,9 @@ impl Asked<'_> {
 /// A connection to a primary.
 struct Session {
     stream: TcpStream,
+    /// The message ID of the last query.
     id: [u8; 2],
-    /// Checks the replies to the last query, when that was signed.
+    /// Verifies the TSIG signatures of the replies, if the last query was signed.
     replies: Option<Replies>,
 }
 
@@ -425,7 +439,8 @@ impl Session {
             .map_or(Ok(()), |replies| replies.check(&message, now_s()));
         match checked {
             Ok(()) => Ok(message),
-            // Who refuses often does not sign that; its reason says more than that.
+            // Servers often do not sign a refusal, and its RCODE is more informative than a missing
+            // signature.
             Err(ReplyError::Unsigned) if message.get(3).is_some_and(|flags| flags & 0xf != 0) => {
                 let code = message.get(3).map_or(0, |flags| flags & 0xf);
                 Err(from.wrong(IncomingError::Refused(code.into())))

@@ -1,5 +1,5 @@
-//! The source address of NOTIFY messages and transfer requests. Other servers know this one by its service address, which need
-//! not be the one that the routing table picks.
+//! Chooses the source address of NOTIFY messages and transfer requests. Other servers know this server by its
+//! service address, which may differ from the address that the routing table picks.
 
 use std::{
     io,
@@ -15,11 +15,12 @@ use crate::{
 pub struct LocalAddresses {
     configured: Vec<IpAddr>,
     listeners: Vec<SocketAddr>,
-    /// The public addresses, then those of the other listeners.
+    /// The service addresses in order of preference: the public addresses, then the listeners' addresses.
     service: [Vec<IpAddr>; 2],
 }
 
-/// A socket for one peer. Without `source`, the routing table picks it.
+/// Returns a UDP socket that is connected to `peer`. Without `source`, the routing table picks the source
+/// address.
 pub(super) fn connect_udp(source: Option<IpAddr>, peer: SocketAddr) -> io::Result<UdpSocket> {
     let any: IpAddr = if peer.is_ipv4() {
         Ipv4Addr::UNSPECIFIED.into()
@@ -31,7 +32,7 @@ pub(super) fn connect_udp(source: Option<IpAddr>, peer: SocketAddr) -> io::Resul
     Ok(socket)
 }
 
-/// Whether the host has an address. It sends nothing.
+/// Returns whether the address is assigned to this host. Sends no packets.
 pub(crate) fn is_local(address: IpAddr) -> bool {
     connect_udp(Some(address), (address, DNS_PORT).into()).is_ok()
 }
@@ -50,6 +51,7 @@ impl LocalAddresses {
         }
     }
 
+    /// Returns whether the address is one at which this server is reached.
     pub(super) fn is_own(&self, address: IpAddr) -> bool {
         self.service.iter().any(|list| list.contains(&address))
             || (self
@@ -59,8 +61,11 @@ impl LocalAddresses {
                 && is_local(address))
     }
 
-    /// The one or two sources to try for a peer, in order; `None` is the routing table's choice. That comes second unless a source
-    /// is configured, since the peer may allow only the host's address. It sends nothing, and notices when a virtual address moves.
+    /// Returns the one or two source addresses to try for a peer, in order. `None` stands for the routing
+    /// table's choice, which is the fallback unless a source is configured, because the peer may allow only
+    /// the host's address.
+    ///
+    /// Sends no packets. Nothing is cached, so the result follows a virtual address when it moves.
     pub(super) fn sources_for(&self, peer: SocketAddr) -> Vec<Option<IpAddr>> {
         let local = |source| Some(connect_udp(source, peer).ok()?.local_addr().ok()?.ip());
         let routed = local(None);

@@ -1,6 +1,8 @@
-//! Decides who gets a NOTIFY (RFC 1996), for built-in, primary and secondary zones alike. `notify_queue` delivers it.
+//! Decides which secondaries get a NOTIFY (RFC 1996), for built-in, primary and secondary zones.
+//! `notify_queue` delivers the messages.
 //!
-//! A secondary is notified when a zone's serial moves, and when it is added to the zone's targets.
+//! A secondary is notified when a zone's serial changes, and when the secondary is added to the zone's
+//! targets.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque},
@@ -25,17 +27,18 @@ use crate::{
     store::{maps, policy::Policy, primary::PrimaryZones, secondary::SecondaryZones},
 };
 
-/// Requests to notify again that wait for their turn.
+/// Capacity of the channel for requests to resend a zone's NOTIFY.
 pub const QUEUE: usize = 64;
 /// Changes within this time share one NOTIFY.
 const GATHER: Duration = Duration::from_millis(50);
-/// Zones whose name servers are resolved at once.
+/// Maximum number of zones whose name servers are resolved concurrently.
 const MAX_LOOKUPS: usize = 32;
-/// Name servers of one zone that are notified, and addresses of each.
+/// Maximum number of name servers that are notified per zone.
 const MAX_NAMESERVERS: usize = 16;
+/// Maximum number of addresses that are notified per name server.
 const MAX_ADDRESSES: usize = 4;
 
-/// A zone of any kind.
+/// Identifies a built-in, primary or secondary zone.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ZoneId {
     BuiltIn(DnsName),
@@ -43,24 +46,26 @@ pub enum ZoneId {
     Secondary(DnsName),
 }
 
+/// The TSIG key that signs a NOTIFY, if any.
 type Key = Option<Arc<tsig::Key>>;
 
-/// Who is to be notified of a zone as it is now.
+/// The NOTIFY targets of a zone's current version.
 struct Plan {
     name: DnsName,
     tree: Snapshot,
     targets: BTreeMap<SocketAddr, Key>,
-    /// Set if the servers in the NS records are targets too.
+    /// If set, the servers in the zone's NS records are also notified, with this key.
     nameservers: Option<Key>,
+    /// Whether a catalog zone lists this zone.
     is_member: bool,
 }
 
-/// What a zone's targets were last sent.
+/// The last NOTIFY that was queued for each of a zone's targets.
 #[derive(Default)]
 struct Sent {
-    /// The serial, and the name of the key.
+    /// The serial and the TSIG key name, by target.
     targets: BTreeMap<SocketAddr, (u32, Option<DnsName>)>,
-    /// The result of the last lookup.
+    /// The addresses of the zone's name servers, as last resolved.
     nameservers: Vec<SocketAddr>,
 }
 
@@ -73,7 +78,7 @@ struct Notifier {
     sent: HashMap<ZoneId, Sent>,
 }
 
-/// Runs until the stop. `requests` has zones to announce again.
+/// Runs until shutdown. `requests` receives the zones whose NOTIFY must be sent again.
 #[hearth_service::boxed]
 pub async fn run(
     shared: SyncArc<ServerContext>,
@@ -127,7 +132,7 @@ pub async fn run(
 }
 
 impl Notifier {
-    /// The zones whose serial or targets may have changed since the last call.
+    /// Returns the zones whose serial or targets may have changed since the last call.
     fn take_changes(&mut self) -> BTreeSet<ZoneId> {
         let primaries = self.shared.primaries.load_full();
         let secondaries = self.shared.copies.load_full();
@@ -154,7 +159,7 @@ impl Notifier {
         changed
     }
 
-    /// `None`: the zone is gone, or has no records.
+    /// Computes a zone's targets. Returns `None` if the zone no longer exists or has no records.
     fn plan(&self, id: &ZoneId) -> Option<Plan> {
         let new = |name: &DnsName, tree: &Snapshot, is_member| Plan {
             name: name.clone(),
@@ -221,13 +226,16 @@ impl Notifier {
         }
     }
 
+    /// Cancels a zone's pending messages and discards the record of what was sent.
     fn forget(&mut self, id: &ZoneId) {
         for target in self.sent.remove(id).unwrap_or_default().targets.keys() {
             self.shared.notifies.cancel(*target, id);
         }
     }
 
-    /// Queues what a zone's targets have not been sent yet. Returns whether its name servers are among them.
+    /// Queues a NOTIFY for each target that has not been sent the current serial, and cancels those for
+    /// former targets. `resolved` updates the name servers' addresses. Returns whether the zone notifies its
+    /// name servers, in which case the caller resolves them.
     fn announce(&mut self, id: &ZoneId, resolved: Option<Vec<SocketAddr>>) -> bool {
         let mut message = Vec::new();
         let plan = self
@@ -281,7 +289,8 @@ impl Notifier {
     }
 }
 
-/// The addresses of a zone's name servers, except those of its primary (RFC 1996, 2.1) and of this cluster.
+/// Resolves the addresses of a zone's name servers, except those of its primary (RFC 1996, 2.1) and of this
+/// cluster.
 async fn resolve_nameservers(shared: &ServerContext, id: ZoneId, plan: Plan) -> (ZoneId, Vec<SocketAddr>) {
     let mut targets = Vec::new();
     for host in secondary_hosts(&plan) {
@@ -308,6 +317,7 @@ async fn resolve_nameservers(shared: &ServerContext, id: ZoneId, plan: Plan) -> 
     (id, targets)
 }
 
+/// Returns the targets of the zone's NS records, except the primary that the SOA names.
 fn secondary_hosts(plan: &Plan) -> Vec<DnsName> {
     let apex = plan.tree.sets(&plan.name);
     let names = |rtype| {
@@ -324,7 +334,8 @@ fn secondary_hosts(plan: &Plan) -> Vec<DnsName> {
         .collect()
 }
 
-/// Whoever edits a zone chooses these addresses, and must not reach what is local to the node.
+/// Returns whether a name server's address may be notified. Zone editors control these addresses, and must
+/// not be able to reach services that are local to the node.
 fn is_remote(address: IpAddr) -> bool {
     let is_special = match address {
         IpAddr::V4(v4) => v4.is_link_local() || v4.is_broadcast(),

@@ -1,7 +1,9 @@
-//! Delivers NOTIFY messages. Each secondary has a queue, and a task while that is not empty, so a silent one delays no other.
+//! Delivers NOTIFY messages. Each secondary has its own queue, and a task while the queue is not empty, so an
+//! unresponsive secondary does not delay the others.
 //!
-//! Messages go out in batches, and the next batch waits for the responses: thousands of zones do not overrun a secondary.
-//! Secondaries also poll at the SOA's refresh interval, so a lost NOTIFY only delays them.
+//! Messages are sent in batches, and each batch waits for the responses to the previous one, so that
+//! thousands of zones do not overrun a secondary. Secondaries also poll at the SOA's refresh interval, so a
+//! lost NOTIFY only delays them.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -28,18 +30,21 @@ use super::{local_address::connect_udp, notify::ZoneId};
 use crate::context::ServerContext;
 
 const BATCH: usize = 64;
-/// Batches in progress at once. Each holds a socket.
+/// Maximum number of batches in flight. Each holds a socket.
 const MAX_SOCKETS: usize = 256;
-/// The same for one project, or for the cluster's zones, so that their silent secondaries delay nobody else's.
+/// Maximum number of batches in flight for one project, or for the cluster's zones, so that one owner's
+/// unresponsive secondaries do not delay those of other owners.
 const MAX_SOCKETS_PER_OWNER: usize = 32;
-/// The wait for responses, and the time between the first two attempts. The latter doubles.
+/// Timeout for the responses to a batch. It is also the delay before the first retry, which doubles with each
+/// attempt.
 const WAIT: Duration = Duration::from_secs(1);
 const ATTEMPTS: u32 = 5;
-/// A secondary rejects a new member until it has processed the catalog. That is retried longer, and reported only after
-/// [`ATTEMPTS`].
+/// Maximum number of attempts for a catalog member. A secondary rejects a new member until it has processed
+/// the catalog, so the NOTIFY is retried for longer, and the rejection is reported only after [`ATTEMPTS`]
+/// attempts.
 const MEMBER_ATTEMPTS: u32 = 12;
 
-/// A NOTIFY without its ID and signature.
+/// A NOTIFY message to deliver. The message ID and the signature are added when it is sent.
 #[derive(Debug)]
 pub(super) struct Notice {
     pub(super) id: ZoneId,
@@ -48,6 +53,7 @@ pub(super) struct Notice {
     pub(super) zone: DnsName,
     pub(super) message: Vec<u8>,
     pub(super) key: Option<Arc<tsig::Key>>,
+    /// Whether a catalog zone lists the zone.
     pub(super) is_member: bool,
 }
 
@@ -64,13 +70,13 @@ pub struct Rejection {
 struct Pending {
     notice: Arc<Notice>,
     attempts: u32,
-    /// Rejections in a row, also of earlier serials.
+    /// Number of consecutive rejections, including those of earlier serials.
     rejections: u32,
     due: Instant,
 }
 
 impl Pending {
-    /// First attempts come before retries.
+    /// Returns the sort key in [`Queue::order`]. First attempts come before retries.
     fn position(&self) -> (bool, Instant, ZoneId) {
         (self.attempts > 0, self.due, self.notice.id.clone())
     }
@@ -79,7 +85,7 @@ impl Pending {
 #[derive(Debug, Default)]
 struct Queue {
     pending: HashMap<ZoneId, Pending>,
-    /// Those that are not in flight.
+    /// The pending messages that are not in flight, in sending order.
     order: BTreeSet<(bool, Instant, ZoneId)>,
     wake: Arc<Notify>,
 }
@@ -100,6 +106,7 @@ impl Queue {
 #[derive(Debug, Default)]
 struct State {
     queues: HashMap<SocketAddr, Queue>,
+    /// The socket quota of each owner; see [`MAX_SOCKETS_PER_OWNER`].
     shares: HashMap<Option<ProjectId>, Arc<Semaphore>>,
     rejections: BTreeMap<(ZoneId, SocketAddr), Rejection>,
 }
@@ -119,7 +126,7 @@ impl Default for NotifyQueues {
     }
 }
 
-/// Messages with the response code of each, once there is one.
+/// The messages of a batch, each with its RCODE once a response has arrived.
 type Batch = Vec<(Arc<Notice>, Option<u8>)>;
 
 impl NotifyQueues {
@@ -140,7 +147,7 @@ impl NotifyQueues {
         self.lock().rejections.values().cloned().collect()
     }
 
-    /// Forgets that a secondary is a target of a zone.
+    /// Drops the pending NOTIFY and any recorded rejection of a zone for one secondary.
     pub(super) fn cancel(&self, target: SocketAddr, id: &ZoneId) {
         let mut state = self.lock();
         state.rejections.remove(&(id.clone(), target));
@@ -150,7 +157,8 @@ impl NotifyQueues {
         }
     }
 
-    /// The messages that are due, and when the first one was or will be. `None`: the queue is empty, and has been removed.
+    /// Takes a batch of due messages, and returns it with the due time of the queue's first message. If the
+    /// queue is empty, removes it and returns `None`.
     fn take(&self, target: SocketAddr) -> Option<(Batch, Instant)> {
         let mut state = self.lock();
         let queue = state.queues.get_mut(&target)?;
@@ -170,8 +178,11 @@ impl NotifyQueues {
         Some((batch, first))
     }
 
-    /// Records the result of an attempt. Returns whether the message is given up without a response. With `has_lost`, a
-    /// rejection is not final: the message from the source that the secondary allows may be the one that was lost.
+    /// Records the result of an attempt, and schedules a retry if one is needed. Returns whether the message
+    /// is abandoned without a response.
+    ///
+    /// If some exchange of the batch timed out or failed, a rejection is not final: the lost message may have
+    /// been the one from the source address that the secondary allows.
     fn finish(
         &self,
         target: SocketAddr,
@@ -213,11 +224,11 @@ impl NotifyQueues {
                 {
                     tracing::warn!(%zone, secondary = %target, rcode, "a secondary rejected NOTIFY");
                 }
-                // Otherwise a rejection ends the retries (RFC 1996, 3.6).
+                // A final rejection ends the retries (RFC 1996, 3.6).
                 if is_final { 0 } else { MEMBER_ATTEMPTS }
             }
         };
-        // A newer serial may have been queued meanwhile.
+        // Count the attempt only if no newer serial has been queued in the meantime.
         if Arc::ptr_eq(&pending.notice, notice) {
             pending.due = sent + WAIT * 2_u32.pow(pending.attempts);
             pending.attempts += 1;
@@ -248,7 +259,7 @@ pub(super) fn push(shared: &SyncArc<ServerContext>, tasks: &Tasks, target: Socke
         queue
     });
     let now = Instant::now();
-    // A busy zone keeps its place in the queue.
+    // A zone that changes often keeps its place in the queue, so that it is not starved.
     let (rejections, due) = queue
         .remove(&notice.id)
         .map_or((0, now), |old| (old.rejections, old.due.min(now)));
@@ -261,6 +272,7 @@ pub(super) fn push(shared: &SyncArc<ServerContext>, tasks: &Tasks, target: Socke
     queue.wake.notify_one();
 }
 
+/// Sends a secondary's messages until its queue is empty.
 async fn deliver(shared: &ServerContext, target: SocketAddr, wake: &Notify) {
     while let Some((mut batch, due)) = shared.notifies.take(target) {
         if batch.is_empty() {
@@ -315,6 +327,7 @@ async fn exchange(
     }
     let mut header = [0; 12];
     while !waiting.is_empty() {
+        // In the third header byte, 0xa0 is the QR bit with the NOTIFY opcode.
         let is_response = socket.recv(&mut header).await? == header.len() && header[2] & 0xf8 == 0xa0;
         if is_response && let Some(rcode) = waiting.remove(&[header[0], header[1]]) {
             *rcode = Some(header[3] & 0x0f);

@@ -23,13 +23,15 @@ use crate::{
     tsig::{self, TsigCheck},
 };
 
-/// Transfers that run at once; further ones wait for a place as long as their connection lives.
+/// Maximum number of concurrent transfers. Further transfers wait for a slot for as long as their connection
+/// lasts.
 pub const MAX_TRANSFERS: usize = 8;
-/// Cores that transfers sign on. They take turns message by message.
+/// Maximum number of cores that transfers use for signing. A slot is acquired for each message.
 pub const MAX_SIGNING: usize = 2;
-/// A client that does not take a message for this long is dropped.
+/// A client that does not accept a message within this time is disconnected.
 const WRITE_DEADLINE: Duration = Duration::from_secs(30);
-/// Less than the five seconds that Knot waits for a message.
+/// How long a transfer waits for up-to-date ALIAS addresses and signatures. It is below the five seconds that
+/// Knot waits for a message.
 const INPUTS_DEADLINE: Duration = Duration::from_secs(3);
 const NOTAUTH: u16 = 9;
 const SERVFAIL: u16 = 2;
@@ -42,13 +44,13 @@ fn count(shared: &ServerContext, key: Option<&KnownKey>, outcome: &'static str) 
     shared.metrics.transfers.get_or_create(&labels).inc();
 }
 
-/// Whether a query asks for a transfer: a cheap look.
+/// Cheap check for whether a query may be a transfer request.
 pub(crate) fn is_wanted(query: &[u8]) -> bool {
     transfer::may_ask(query)
 }
 
-/// Finds the zone. A version that lacks a new ALIAS's addresses, or today's signatures, is about to be replaced, so the transfer
-/// waits a moment for the next one.
+/// Looks up the zone to transfer. A version that lacks the addresses of a new ALIAS target, or is due for
+/// re-signing, is about to be replaced, so this waits briefly for the next version.
 async fn find_current(
     shared: &ServerContext,
     asked: &Asked,
@@ -60,7 +62,8 @@ async fn find_current(
         let (tree, steps) = source::find(shared, asked, key, client)?;
         let is_late = Instant::now() >= deadline;
         let is_unresolved = inputs::has_new_targets(tree.clone()).await;
-        // The secondary keeps its addresses until the lookup ends. In a built-in zone, one tenant would hold up all.
+        // Fail the IXFR, so that the secondary keeps its old addresses until the lookup completes. Built-in
+        // zones are exempt, because one tenant's ALIAS would block the transfer for all tenants.
         if is_late && is_unresolved && asked.from.is_some() && !shared.zones.has_apex(&asked.zone) {
             return Err(SERVFAIL);
         }
@@ -71,7 +74,7 @@ async fn find_current(
     }
 }
 
-/// Starts what a query asks for, or writes the refusal into `out`.
+/// Starts the requested transfer, or writes a refusal into `out` and returns `None`.
 async fn begin(
     shared: &ServerContext,
     query: &[u8],
@@ -128,7 +131,7 @@ async fn begin(
     begun
 }
 
-/// Answers a query for a transfer on a stream.
+/// Serves a transfer request on a stream.
 pub(crate) async fn serve(
     stream: &mut (impl AsyncWrite + Unpin),
     shared: &ServerContext,
@@ -164,7 +167,8 @@ pub(crate) async fn serve(
     };
     let room = key.as_ref().map_or(0, |key| key.key.room());
     loop {
-        // A message may take hundreds of signatures, and the async workers answer TCP queries.
+        // Sign on a blocking thread, because a message may need hundreds of signatures and the async workers
+        // also serve TCP queries.
         let turn = if transfer.signs() {
             Some(shared.signing_transfers.acquire().await)
         } else {
@@ -186,7 +190,7 @@ pub(crate) async fn serve(
     }
 }
 
-/// What is counted for a reply.
+/// Returns the outcome of a reply, for the query metrics.
 fn outcome(message: &[u8]) -> Outcome {
     Outcome::Reply {
         rcode: message.get(3).map_or(0, |flags| u16::from(flags & 0xf)),
@@ -210,8 +214,8 @@ async fn write(stream: &mut (impl AsyncWrite + Unpin), message: &[u8]) -> io::Re
     sent.await.map_err(|_| io::ErrorKind::TimedOut)?
 }
 
-/// The reply to a query for changes over UDP: the SOA alone, which tells the other side to come over TCP
-/// (RFC 1995, 2). A query for a whole zone is refused: RFC 5936 has it over TCP only.
+/// Answers an IXFR query over UDP with the SOA alone, which tells the client to retry over TCP (RFC 1995, 2).
+/// An AXFR query is refused, because RFC 5936 allows it only over TCP.
 pub(crate) fn over_udp(
     shared: &ServerContext,
     query: &[u8],
@@ -234,7 +238,7 @@ pub(crate) fn over_udp(
             return;
         }
     };
-    // From its own serial everybody has everything: the SOA alone.
+    // An IXFR from the current serial consists of the SOA alone.
     let current = Asked {
         from: Some(snapshot.zone_serial(&asked.zone)),
         ..asked

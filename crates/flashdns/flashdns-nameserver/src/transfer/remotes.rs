@@ -1,5 +1,5 @@
-//! What all secondary zones share about a primary server: its connections, and whether it responds. Each primary has slots of its
-//! own, so a silent one delays no zone of another.
+//! Per-primary state that all secondary zones share: connections, and whether the primary responds. Each
+//! primary has its own connection slots, so an unresponsive one does not delay the zones of other primaries.
 
 use std::{
     collections::HashMap,
@@ -10,16 +10,16 @@ use std::{
 
 use tokio::{net::TcpStream, sync::Semaphore, time::Instant};
 
-/// Connections to one primary. BIND allows ten transfers at once by default.
+/// Maximum number of connections to one primary. BIND allows ten concurrent transfers by default.
 const MAX_PER_PRIMARY: usize = 4;
-/// Connections in use to all primaries.
+/// Maximum number of connections in use to all primaries.
 const MAX_CONNECTIONS: usize = 256;
-/// Transfers at once. Each may hold a whole zone in memory.
+/// Maximum number of concurrent inbound transfers. Each may hold a whole zone in memory.
 const MAX_TRANSFERS: usize = 16;
-/// How long a silent primary is not asked, unless it sends a NOTIFY.
+/// How long an unresponsive primary is not queried, unless it sends a NOTIFY.
 pub(super) const HOLD_DOWN: Duration = Duration::from_secs(30);
 
-/// A primary, and the source address for it.
+/// A primary, and the source address to connect from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Route {
     pub(super) primary: SocketAddr,
@@ -29,14 +29,16 @@ pub(super) struct Route {
 #[derive(Debug)]
 pub struct Remotes {
     active: Mutex<HashMap<Route, Weak<Remote>>>,
+    /// When each unresponsive route was put on hold-down.
     held_down: Mutex<HashMap<Route, Instant>>,
-    /// The source that last worked for each primary.
+    /// The source address that last worked for each primary.
     sources: Mutex<HashMap<SocketAddr, Option<IpAddr>>>,
     pub(super) connections: Semaphore,
     pub(super) transfers: Semaphore,
 }
 
-/// Exists while zones use the primary or wait for it, so its connections close after the last one.
+/// The connection pool of one route. It exists only while zones use the primary or wait for it, so its
+/// connections close when the last zone is done.
 #[derive(Debug)]
 pub(super) struct Remote {
     pub(super) slots: Arc<Semaphore>,
@@ -89,7 +91,8 @@ impl Remotes {
             .is_some_and(|since| since.elapsed() < HOLD_DOWN)
     }
 
-    /// Notes a timeout, unless the primary has responded about another zone since `asked`.
+    /// Puts a route on hold-down after a timeout, unless the primary has responded for another zone since the
+    /// query was sent.
     pub(super) fn note_silence(&self, route: Route, remote: &Remote, asked: Instant) {
         if *lock(&remote.last_response) < Some(asked) {
             let mut held_down = lock(&self.held_down);
@@ -98,6 +101,7 @@ impl Remotes {
         }
     }
 
+    /// Ends the hold-down of the primary that sent a NOTIFY.
     pub(super) fn note_notify(&self, from: IpAddr) {
         lock(&self.held_down).retain(|route, _| route.primary.ip() != from);
     }

@@ -3,7 +3,7 @@
 //! ```text
 //!   NOTIFY or refresh timer ── SOA ──> not newer: wait
 //!                                └──> newer: IXFR, else AXFR ──> state task ──> disk
-//!   no primary responds: retry after the SOA's retry; after its expire queries are refused
+//!   no primary responds: retry at the SOA's RETRY interval; after EXPIRE, refuse queries
 //! ```
 //! A catalog zone lists further secondary zones, which use the same primaries.
 //!
@@ -41,17 +41,18 @@ use crate::{
     tsig::{self, TsigCheck},
 };
 
-/// Files that are read at once, and files that are written at once.
+/// Maximum number of concurrent file reads, and separately of concurrent file writes.
 const MAX_FILE_JOBS: usize = 4;
-/// Wait after the first failure when there is no copy yet; doubled for each further one.
+/// Delay after the first failure when there is no copy yet. It doubles with each further failure.
 const FIRST_RETRY: Duration = Duration::from_secs(5);
 const MAX_DOUBLINGS: u32 = 7;
-/// Between two looks at least: who forges a primary's address could else make this server ask it without a pause.
+/// Minimum time between two checks. Without it, NOTIFY messages with a forged source address could make this
+/// server query the primary continuously.
 const LEAST_PAUSE: Duration = Duration::from_secs(1);
-/// At most one save of a copy in this time: a save writes all of it.
+/// Minimum time between two saves of a zone, because each save writes the whole zone.
 const SAVE_INTERVAL: Duration = Duration::from_secs(30);
 
-/// What the refresh tasks share.
+/// State that all refresh tasks share.
 #[derive(Clone)]
 pub struct RefreshContext {
     shared: SyncArc<ServerContext>,
@@ -80,6 +81,7 @@ impl RefreshContext {
         }
     }
 
+    /// Runs a file operation on a blocking thread.
     async fn on_disk<T: Send + 'static>(
         &self,
         job: impl FnOnce(Files) -> io::Result<T> + Send + 'static,
@@ -93,17 +95,19 @@ impl RefreshContext {
     }
 }
 
-/// Starts a task for every new secondary zone, until the stop.
+/// Spawns a refresh task for every new secondary zone, until shutdown.
 #[hearth_service::boxed]
 pub async fn run(context: RefreshContext, mut snapshots: watch::Receiver<()>) -> Result<(), TaskError> {
     let report =
         |error: &io::Error| tracing::error!(%error, "cannot clean up the directory of secondary zones");
+    // The files present at startup. Once all zones are known, those that belong to no zone are deleted.
     let mut unswept = context
         .on_disk(|files| files.prepare())
         .await
         .inspect_err(report)
         .ok();
-    // A zone that is created again starts once its predecessor has deleted its files.
+    // One lock per zone name. The task of a recreated zone waits until the previous task has deleted its
+    // files.
     let mut turns: HashMap<DnsName, Arc<Mutex<()>>> = HashMap::new();
     let mut known = Arc::new(SecondaryZones::default());
     loop {
@@ -137,12 +141,12 @@ pub async fn run(context: RefreshContext, mut snapshots: watch::Receiver<()>) ->
     }
 }
 
-/// What the file lacks.
+/// What has not been saved to the zone's file yet.
 #[derive(Clone, Copy)]
 enum Unsaved {
     /// The time of the last refresh.
     Time,
-    /// The records, which were transferred with the settings of this revision.
+    /// The records, with the `SecondaryConfig::since` of the settings that they were transferred with.
     Records(i64),
 }
 
@@ -166,7 +170,8 @@ struct Refresher {
     accept: Accept,
     refreshed_s: u64,
     failures: u32,
-    /// When a NOTIFY may start the next check, and when it starts without one. `None`: now.
+    /// The earliest time at which a NOTIFY may start the next check, and the time at which it starts
+    /// regardless. `None` means that a check is due now.
     next_check: Option<(Instant, Instant)>,
     unsaved: Option<Unsaved>,
     next_save: Instant,
@@ -189,7 +194,8 @@ impl Refresher {
         }
     }
 
-    /// Runs until the zone is deleted or the server stops. Only waits and checks are ever cancelled.
+    /// Runs until the zone is deleted or the server stops. The `select!` cancels only waits and checks, never
+    /// a save or a publication.
     async fn run(mut self, turn: Arc<Mutex<()>>) -> Result<(), TaskError> {
         let _turn = turn.lock().await;
         let mut configs = self.link.config.subscribe();
@@ -229,6 +235,7 @@ impl Refresher {
         Ok(())
     }
 
+    /// Runs a check if one is due. Otherwise waits for a NOTIFY, the refresh timer, or the time to save.
     async fn check_or_wait(&self) -> Action {
         let Some((earliest, due)) = self.next_check else {
             let check = Check {
@@ -272,6 +279,7 @@ impl Refresher {
         }
     }
 
+    /// Returns one of the SOA's timers, or `None` if the zone has no records.
     fn timer(&self, field: fn(Timers) -> u32) -> Option<Duration> {
         self.records
             .soa()
@@ -298,7 +306,7 @@ impl Refresher {
                 self.unsaved = Some(Unsaved::Records(self.config.since));
                 self.publish(self.members().await).await;
                 if self.config.primaries.len() > 1 {
-                    // The first to respond may not have had the newest serial.
+                    // The first primary to respond may not have had the newest serial, so check again.
                     self.link.wake.notify_one();
                 }
                 (if new.is_whole { "whole" } else { "changes" }, self.succeeded())
@@ -316,7 +324,7 @@ impl Refresher {
         self.next_check = Some((now + LEAST_PAUSE, now + pause));
     }
 
-    /// Returns the time until the next check.
+    /// Records a successful check, and returns the time until the next one.
     fn succeeded(&mut self) -> Duration {
         self.failures = 0;
         self.refreshed_s = now_s();
@@ -327,7 +335,7 @@ impl Refresher {
         self.timer(|timers| timers.refresh_s).unwrap_or(FIRST_RETRY)
     }
 
-    /// Returns the time until the next check.
+    /// Records a failed check, and returns the time until the next one.
     fn failed(&mut self, error: &TransferError) -> Duration {
         if self.failures == 0 {
             tracing::warn!(zone = %self.zone, error = %chain(error), "cannot refresh the secondary zone from any primary");
@@ -339,7 +347,7 @@ impl Refresher {
         let pause = self
             .timer(|timers| timers.retry_s)
             .unwrap_or(FIRST_RETRY * doublings);
-        // The timeout may have been another zone's.
+        // Retry sooner after a timeout, because the hold-down may have been caused by another zone's query.
         if matches!(error, TransferError::Silent(_)) {
             pause.min(HOLD_DOWN * doublings)
         } else {
@@ -360,7 +368,8 @@ impl Refresher {
         self.publish(None).await;
     }
 
-    /// The zones that a catalog lists. `None`: it is no catalog, or a broken one, which keeps its members (RFC 9432, 5.1).
+    /// Returns the members of a catalog zone. Returns `None` if the zone is not a catalog, or is a broken
+    /// one, whose previous members stay in place (RFC 9432, 5.1).
     async fn members(&self) -> Option<Members> {
         let records = self.config.is_catalog.then(|| self.records.clone())?;
         let read = move || incoming::members(&records.served().apex, records.tree()).map(Members::from_iter);
@@ -376,7 +385,7 @@ impl Refresher {
         members.ok()
     }
 
-    /// Returns when the records are served, or the server stops.
+    /// Sends the records to the state task, and waits until they are served or the server stops.
     async fn publish(&self, members: Option<Members>) {
         let (reply, served) = oneshot::channel();
         let zone = Refreshed {
@@ -395,7 +404,7 @@ impl Refresher {
         }
     }
 
-    /// Serves the copy on disk, unless it has expired.
+    /// Loads and serves the saved copy, unless it has expired.
     #[hearth_service::boxed]
     async fn load(&mut self) {
         let zone = self.zone.clone();
@@ -412,7 +421,7 @@ impl Refresher {
         if saved.is_inherited {
             self.accept = Accept::SameOrNewer;
         }
-        // An expired catalog still names its members, which expire by their own timers (RFC 9432, 5.1).
+        // An expired catalog still defines its members, which expire by their own timers (RFC 9432, 5.1).
         let members = self.members().await;
         if self.time_left().is_zero() {
             self.records = Arc::new(SecondaryTree::empty(&self.zone));
@@ -426,7 +435,8 @@ impl Refresher {
         let Some(unsaved) = self.unsaved.take() else {
             return;
         };
-        // The last usable list of members must be there after a restart.
+        // Do not overwrite the file with a broken catalog: the last usable member list must survive a
+        // restart.
         if self.link.status().catalog_problem.is_some() {
             return;
         }
@@ -449,13 +459,13 @@ impl Refresher {
     }
 }
 
-/// Whether a message is a NOTIFY: a cheap look.
+/// Cheap check of the header for whether a message is a NOTIFY request.
 pub(crate) fn is_notify(message: &[u8]) -> bool {
     message.get(2).is_some_and(|flags| flags & 0xf8 == 0x20)
 }
 
-/// Answers a NOTIFY. Only a zone's primaries are heard, by their address or by the zone's key: whoever else could make
-/// this server ask them all the time.
+/// Handles a NOTIFY. It is accepted only from one of the zone's primaries, identified by address or by the
+/// zone's TSIG key. Otherwise anyone could make this server query the primaries continuously.
 pub(crate) fn notified(shared: &ServerContext, message: &[u8], client: IpAddr, out: &mut Vec<u8>) {
     const NOERROR: u16 = 0;
     const FORMERR: u16 = 1;

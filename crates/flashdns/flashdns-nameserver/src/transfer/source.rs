@@ -1,4 +1,4 @@
-//! Chooses the zone that a transfer request gets, if the client may have any.
+//! Authorizes a transfer request, and selects the zone that it gets.
 
 use std::{
     net::IpAddr,
@@ -14,15 +14,17 @@ use crate::{
     store::{keys::KnownKey, primary::PrimaryZone},
 };
 
-/// A tree with the zone, and the changes since the client's serial if they are known.
+/// A snapshot that contains the zone, and the journal steps since the client's serial if they are available.
 pub(super) type Source = (Snapshot, Option<Vec<Arc<Step>>>);
 
-/// Whether a key that was created with `transfer` covers a zone of a project, or (`None`) of the cluster.
+/// Returns whether the key may be used for transfers and its scope includes the zone. `project` is `None` for
+/// a zone of the cluster.
 fn key_covers(key: &KnownKey, project: Option<ProjectId>, reference: &str) -> bool {
     key.may_transfer && key.scope.allows_owner(project) && key.scope.allows_zone(reference)
 }
 
-/// Whether the key is still valid, and its owner may read the zones of a project. Those of a deleted one are the cluster's.
+/// Returns whether the key is still valid and its owner may read the project's zones. The zones of a deleted
+/// project are treated as the cluster's.
 fn owner_may_read(shared: &ServerContext, key: &KnownKey, project: Option<ProjectId>) -> bool {
     shared.authorizer.get().is_some_and(|authorizer| {
         let project = project.filter(|id| authorizer.project_by_id(*id).is_some());
@@ -33,20 +35,22 @@ fn owner_may_read(shared: &ServerContext, key: &KnownKey, project: Option<Projec
     })
 }
 
+/// Returns whether the key authorizes the transfer of a primary zone.
 fn key_opens(shared: &ServerContext, key: &KnownKey, zone: &PrimaryZone) -> bool {
     let is_listed = shared
         .primaries
         .load()
         .policies(zone)
         .any(|policy| policy.lists_key(key));
-    // A key for all zones would not say which of several private zones is meant.
+    // An unlimited key does not identify which of several private zones with the same name is meant.
     let is_specific = !zone.is_private() || !key.scope.is_unlimited();
     let project = Some(zone.head.project);
     (is_listed || (is_specific && key_covers(key, project, &zone.reference())))
         && owner_may_read(shared, key, project)
 }
 
-/// The error is a response code.
+/// Finds the zone that the client may transfer under the requested name. The error is the RCODE to respond
+/// with.
 pub(super) fn find(
     shared: &ServerContext,
     asked: &Asked,
@@ -70,7 +74,8 @@ pub(super) fn find(
     let main = Snapshot::clone(&shared.published.load());
     let is_in_main = main.sets(&asked.zone).iter().any(|set| set.rtype() == Rtype::SOA);
     let secondary = shared.copies.load().get(&asked.zone).cloned();
-    // Only the key can mean a private zone. If it also opens the public one, the zone that lists it wins.
+    // A private zone can be selected only by a key. If the key also authorizes the public zone, prefer the
+    // zone that lists the key.
     let lists_key = |zone: &PrimaryZone| key.is_some_and(|key| zone.policy().lists_key(key));
     let zones = primaries
         .named(&asked.zone)
@@ -103,7 +108,7 @@ pub(super) fn find(
     if !is_trusted && !key.is_some_and(is_allowed) {
         return Err(rcode::REFUSED);
     }
-    // Secondaries would delete the zones that the catalog lacks.
+    // The catalog omits unreadable zones, and secondaries would delete them. Fail the transfer instead.
     if shared.zones.includes_primaries
         && shared.zones.catalog.as_ref() == Some(&asked.zone)
         && !primaries.unreadable.is_empty()
@@ -116,6 +121,7 @@ pub(super) fn find(
             None,
         ));
     }
+    // The journal uses the shared serial, from which a stored SOA may offset the zone's serial.
     let offset = main.zone_serial(&asked.zone).wrapping_sub(main.serial());
     let steps = asked.from.and_then(|from| {
         let journal = shared.journal.lock().unwrap_or_else(PoisonError::into_inner);
@@ -124,7 +130,8 @@ pub(super) fn find(
     Ok((main, steps))
 }
 
-/// A project's part of the domain as a zone of its own, for tools that read a zone by AXFR. It is never signed.
+/// Builds a separate zone from a project's part of the domain, for tools that read a zone by AXFR. It is
+/// never signed.
 fn project_zone(shared: &ServerContext, main: &Snapshot, apex: &DnsName) -> Option<Snapshot> {
     // Before the state is loaded, an empty zone would make such tools create every record again.
     if main.names() == 0 {
@@ -139,7 +146,8 @@ fn project_zone(shared: &ServerContext, main: &Snapshot, apex: &DnsName) -> Opti
 }
 
 impl ServerContext {
-    /// Whether some client may be allowed to transfer a primary zone, or (`None`) a built-in one.
+    /// Returns whether any client may be allowed to transfer a primary zone, or a built-in zone if `zone` is
+    /// `None`.
     pub fn may_be_transferred(&self, zone: Option<&PrimaryZone>) -> bool {
         let has_list = |zone: &PrimaryZone| {
             !zone.options().allow_transfer.is_empty()

@@ -1,4 +1,5 @@
-//! What the REST interface does. Nothing here runs without the caller's [`OpContext`].
+//! [`App`], the state that the API's handlers share, and common helpers. Every API operation takes the
+//! caller's [`OpContext`].
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -23,19 +24,19 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use super::{primary::ZoneLocks, quota::Ledger};
 
-/// Longest wait for this server to serve what was written; the write stands either way.
+/// How long a request waits for this server to serve its write. The write is committed either way.
 const SERVE_DEADLINE: Duration = Duration::from_secs(1);
-/// Longest wait for this server to load a change of a primary zone.
+/// How long a request waits for this server to load a change of a primary zone.
 const LOAD_DEADLINE: Duration = Duration::from_secs(60);
-/// Stored names of one built-in zone, so that a tenant cannot fill the store.
+/// Maximum number of stored names in one built-in zone, so that a tenant cannot fill Chainfire.
 pub(crate) const MAX_NAMES_PER_ZONE: usize = 10_000;
-/// Types at one name.
+/// Maximum number of record types at one name.
 pub(crate) const MAX_SETS_PER_NAME: usize = 64;
 
-/// Files read at once, in memory and processor time.
+/// Maximum number of zone files that are parsed concurrently, which bounds memory and CPU use.
 const MAX_READERS: usize = 2;
 
-/// What the handlers share.
+/// The state that the handlers share.
 #[derive(Clone, Debug)]
 pub(crate) struct App {
     pub(crate) zones: Arc<Zones>,
@@ -45,20 +46,19 @@ pub(crate) struct App {
     pub(crate) published: Arc<ArcSwap<Snapshot>>,
     pub(crate) authorizer: Authorizer,
     pub(crate) keys_need_credentials_token: bool,
-    /// Places for zone files that are read.
+    /// Limits the number of zone files that are parsed concurrently.
     pub(crate) readers: Arc<Semaphore>,
     pub(crate) keys: Arc<ArcSwap<Keyring>>,
     pub(crate) primaries: Arc<ArcSwap<PrimaryZones>>,
     pub(crate) zone_locks: Arc<ZoneLocks>,
     pub(crate) ledger: Arc<Ledger>,
-    /// Zones whose secondaries are to be notified again.
+    /// Requests that a zone's secondaries be notified again.
     pub(crate) notify_requests: mpsc::Sender<ZoneId>,
-    /// Zones that are kept elsewhere.
     pub(crate) copies: Arc<ArcSwap<SecondaryZones>>,
-    /// Seals secrets; none: there are no keys.
+    /// Encrypts secrets. Without it, TSIG and DNSSEC keys are unavailable.
     pub(crate) sealer: Option<Arc<Sealer>>,
     pub(crate) clock: Clock,
-    /// How long the lives of zones' keys take.
+    /// The intervals of DNSSEC key rollovers.
     pub(crate) timing: Timing,
 }
 
@@ -78,7 +78,7 @@ pub(super) fn invalid(message: impl Into<String>) -> ApiError {
     ApiError::new(ErrorKind::InvalidArgument, message)
 }
 
-/// A compare-and-swap loop gave up. Nothing was written.
+/// Returns the error for a compare-and-swap loop that ran out of attempts. Nothing was written.
 pub(super) fn contended(zone: &DnsName) -> ApiError {
     ApiError::new(
         ErrorKind::Conflict,
@@ -113,7 +113,7 @@ pub(super) fn store_error(error: chainfire_client::Error) -> ApiError {
 }
 
 impl App {
-    /// Asks the state task.
+    /// Sends a request to the state task and waits for the reply.
     async fn ask<T>(&self, event: impl FnOnce(oneshot::Sender<T>) -> Event) -> Result<T, ApiError> {
         let (reply, answer) = oneshot::channel();
         let stopping = || ApiError::new(ErrorKind::Unavailable, "the server is stopping");
@@ -121,7 +121,7 @@ impl App {
         answer.await.map_err(|_| stopping())
     }
 
-    /// Names of a built-in zone, from this server's state.
+    /// Returns a page of a built-in zone's names, from this server's state.
     pub(crate) async fn names(
         &self,
         zone: &DnsName,
@@ -138,12 +138,12 @@ impl App {
         .await
     }
 
-    /// The values of watched keys, from this server's state.
+    /// Returns the values of watched keys, from this server's state.
     pub(super) async fn local_values(&self, keys: Vec<String>) -> Result<Vec<Option<Bytes>>, ApiError> {
         self.ask(|reply| Event::Values { keys, reply }).await
     }
 
-    /// What names of the built-in zones would answer with if nothing were stored at them.
+    /// Returns the records that names of the built-in zones would serve if nothing were stored at them.
     pub(crate) async fn generated(
         &self,
         names: Vec<DnsName>,
@@ -152,7 +152,8 @@ impl App {
         self.ask(|reply| Event::Answers { stored, reply }).await
     }
 
-    /// Runs work that grows with a zone's size on a thread where it holds up no request.
+    /// Runs work that grows with a zone's size on a blocking thread, so that it does not delay other
+    /// requests.
     pub(super) async fn off_thread<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -161,13 +162,14 @@ impl App {
         done.map_err(|error| ApiError::internal("processing the zone", error))
     }
 
-    /// Waits a moment for this server to serve a revision, so that whoever wrote can look.
+    /// Waits briefly until this server serves a revision, so that the caller can read its own write.
     pub(crate) async fn served(&self, revision: i64) {
-        // Late or not: the write stands, and every server follows.
+        // A timeout is harmless: the write is committed, and every server will apply it.
         self.wait_for(revision, SERVE_DEADLINE).await;
     }
 
-    /// As [`Self::served`], for a change that may be a whole zone. Returns whether it is served.
+    /// Like [`Self::served`], but with a timeout that allows for loading a whole zone. Returns whether the
+    /// revision is served.
     pub(super) async fn served_zone(&self, revision: i64) -> bool {
         self.wait_for(revision, LOAD_DEADLINE).await
     }

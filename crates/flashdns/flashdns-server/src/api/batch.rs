@@ -1,11 +1,13 @@
-//! Group commit: the changes of a primary zone that arrive during one transaction share the next, and one serial.
+//! Group commit for primary zones: the changes that arrive during one transaction share the next transaction,
+//! and one serial.
 //!
 //! ```text
-//!   change ── edit on this server's copy and the batch's earlier edits ── join ── wait ──> Outcome
-//!   the first change starts the committer, which queues behind those that wait to join
+//!   change ── edit the local zone plus the batch's earlier edits ── join the batch ── wait ──> Outcome
+//!   the first change spawns the commit task, which queues behind the changes waiting to join
 //! ```
-//! Each change is checked on its own, and has its own history entry. Nothing that it saw is reported before the batch has
-//! committed, not even a failed prerequisite.
+//! Each change is checked on its own, and has its own history entry. No result is reported before the batch
+//! has committed, not even a failed prerequisite, because the result may depend on a stale zone or on
+//! uncommitted edits.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -30,25 +32,28 @@ use super::{
     quota::{Growth, Reservation},
 };
 
-/// With a history entry and an audit record each, and the runs, they fit in Chainfire's 128 operations.
+/// Maximum number of changes in a batch. With a history entry and an audit record per change, plus the runs,
+/// a batch fits in Chainfire's limit of 128 operations.
 const MAX_CHANGES: usize = 48;
-/// A batch takes no more changes once its history is this large.
+/// A batch accepts no more changes once its history entries reach this size.
 const MAX_HISTORY_BYTES: u64 = 128 << 10;
 
-/// The queues of one zone. `open` is locked before `turn`.
+/// Serializes this server's writes to one zone. Lock order: `open` before `turn`.
 #[derive(Default)]
 pub(super) struct ZoneWriter {
-    /// Held from reading the zone to the commit.
+    /// Held from reading the zone until the commit has finished.
     pub(super) turn: Arc<Mutex<()>>,
+    /// The batch that currently accepts changes.
     open: Mutex<Option<Batch>>,
 }
 
+/// The result of a batch's commit, which all of its changes receive.
 #[derive(Clone)]
 enum Outcome {
     Committed(i64),
     /// The zone had changed; nothing was written.
     Stale,
-    /// A quota or Chainfire had no room for all of it; nothing was written.
+    /// The batch exceeded a quota or Chainfire's capacity; nothing was written.
     TooLarge,
     Failed(ApiError),
 }
@@ -56,6 +61,7 @@ enum Outcome {
 struct Batch {
     zone: Arc<PrimaryZone>,
     commit: Commit,
+    /// The data of the names that the batch has changed so far.
     edited: Names,
     name_count: usize,
     changes: usize,
@@ -65,7 +71,7 @@ struct Batch {
     _turn: OwnedMutexGuard<()>,
 }
 
-/// One change on its way into a batch.
+/// One change to be added to a batch.
 #[derive(Clone, Copy)]
 pub(super) struct Change<'a> {
     pub(super) editor: &'a Editor,
@@ -78,7 +84,8 @@ impl Batch {
         self.changes >= MAX_CHANGES || self.growth.history_bytes() >= MAX_HISTORY_BYTES
     }
 
-    /// Returns the ID of the history entry, and whether the batch has the audit record. `None`: nothing changes.
+    /// Checks a change and adds it to the batch. Returns the ID of its history entry and whether the batch
+    /// includes its audit record, or `None` if the edit changes nothing.
     fn add(
         &mut self,
         app: &App,
@@ -117,7 +124,7 @@ impl Batch {
 }
 
 impl App {
-    /// Makes a change as part of a batch. `None`: it has to be tried alone.
+    /// Applies a change as part of a batch. Returns `None` if the change must be tried on its own instead.
     pub(super) async fn change_in_batch(
         &self,
         zone: &PrimaryZone,
@@ -185,7 +192,8 @@ impl App {
         })
     }
 
-    /// Commits a batch, or else the open one. It has a task of its own, so that a client that disconnects affects no other.
+    /// Commits `batch`, or the open batch if that is `None`. The commit runs in its own task, so that one
+    /// client's disconnect does not cancel the changes of others.
     fn spawn_commit(&self, writer: &Arc<ZoneWriter>, mut batch: Option<Batch>) {
         let app = self.clone();
         let writer = writer.clone();
@@ -205,13 +213,15 @@ impl App {
         });
     }
 
-    /// Returns when this server has the version that the next batch builds on.
+    /// Commits a batch, then waits until this server has loaded the version that the next batch builds on.
     async fn commit_batch(
         &self,
         zone: &PrimaryZone,
         commit: Commit,
         growth: Growth,
     ) -> Result<Outcome, ApiError> {
+        // Even with nothing to write, the edits' results are valid only if the zone that they read is
+        // current.
         if commit.rows.is_empty() {
             let is_current = self.latest(zone).await?.revision == zone.revision;
             return Ok(if is_current {

@@ -1,11 +1,13 @@
-//! Records of the built-in zones, which have one key per name: the cluster's domain, its reverse zones, and the projects'
-//! parts of the domain.
+//! Records of the built-in zones: the cluster's domain, its reverse zones, and the projects' parts of the
+//! domain. Each name is stored under its own key.
 //!
-//! A name at or below `PROJECT.DOMAIN` is stored under either the project's zone or the domain, and that decides who owns it.
-//! Whoever stores it first keeps it, so creating a project never takes over a name of the domain.
+//! A name at or below `PROJECT.DOMAIN` is stored under either the project's zone or the domain. That zone is
+//! the name's *holder*, and determines its owner. The zone that stores a name first keeps it, so creating a
+//! project never takes over a name of the domain.
 //!
-//! The SOA, the apex NS and the name server's addresses have defaults. They are read like stored records, and stored only
-//! once they differ. A stored SOA holds, as its serial, what is added to the shared serial.
+//! The SOA, the apex NS and the name server's addresses have defaults. They are read like stored records, but
+//! are stored only when they differ from the defaults. The serial field of a stored SOA is an offset that is
+//! added to the shared serial.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,26 +29,28 @@ use super::{
     zone_ref::ZoneRef,
 };
 
-/// Operations or comparisons that Chainfire takes in one transaction.
+/// Maximum number of operations or comparisons that Chainfire accepts in one transaction.
 const MAX_OPS: usize = 128;
-/// Operations on each level of nested transactions, which share that budget: three levels hold 64 000.
+/// Maximum number of operations on each level of nested transactions. The levels share [`MAX_OPS`]; three
+/// levels hold 64 000 operations.
 const NESTED_OPS: usize = 40;
-/// Keys and values of one transaction; Chainfire takes requests of 1.5 MiB, and the history entry needs room too.
+/// Maximum size of the keys and values in one transaction. Chainfire accepts requests of 1.5 MiB, which must
+/// also fit the history entry.
 const MAX_TXN_BYTES: usize = 1 << 20;
-/// Attempts of an import. Each reads the whole zone.
+/// Maximum number of attempts of an import. Each attempt reads the whole zone.
 const IMPORT_ATTEMPTS: u32 = 8;
 
-/// A name as Chainfire has it.
+/// A name's data and ownership, as read from Chainfire.
 struct Held {
     stored: NameData,
-    /// The zone in its key.
+    /// The zone under which the name is stored, or would be stored if it is new.
     holder: DnsName,
     owner: Option<ProjectId>,
-    /// A project's zone was opened, but the name belongs to the domain.
+    /// Set if the request addresses a project's zone but the name belongs to the domain.
     is_foreign: bool,
 }
 
-/// Names as they were read.
+/// The names that a change has read, with the revisions that guard its write.
 struct Reading {
     names: BTreeMap<DnsName, Held>,
     /// Every key that was read, with its zone and revision.
@@ -67,8 +71,9 @@ struct Write {
 }
 
 impl Reading {
-    /// Conditions that hold while nobody else has changed what was read after `revision`. Deleting a key leaves no revision to
-    /// compare, but every change adds to its zone's history.
+    /// Returns comparisons that fail if anything that was read has changed after `revision`. A deleted key
+    /// leaves no revision to compare, so the zone's history is compared too, since every change appends to
+    /// it.
     fn unchanged_since(&self, zone: &DnsName, revision: i64) -> Vec<Compare> {
         let zones: BTreeSet<&DnsName> = self.keys.iter().map(|(zone, ..)| zone).chain([zone]).collect();
         let prefixes = if zones.len() * 2 < NESTED_OPS {
@@ -86,14 +91,15 @@ impl Reading {
     }
 }
 
-/// One condition for any number of projects that were open after `revision`.
+/// Returns a comparison that fails if any project was closed after `revision`. One comparison covers any
+/// number of projects.
 fn no_project_closed_since(revision: i64) -> Compare {
     Compare::mod_revision(CLOSED_PROJECTS)
         .of_prefix()
         .less(revision + 1)
 }
 
-/// Packs operations into nested transactions until few enough are left.
+/// Packs operations into nested transactions until at most [`NESTED_OPS`] remain at the top level.
 fn nested(mut ops: Vec<Op>) -> Vec<Op> {
     while ops.len() > NESTED_OPS {
         let group = |ops: &[Op]| Op::txn(Txn::new().then(ops.iter().cloned()));
@@ -107,7 +113,7 @@ fn parse(value: &[u8]) -> Result<NameData, ApiError> {
 }
 
 impl App {
-    /// The records that a name has in a zone unless others are stored.
+    /// Returns the default records of a name, which apply unless other records are stored.
     fn defaults(&self, zone: &ZoneRef, name: &DnsName) -> Result<Vec<RrSet>, ApiError> {
         let sets = if name == zone.name() {
             self.zones.apex_records(name)
@@ -119,7 +125,7 @@ impl App {
         sets.map_err(|error| ApiError::internal("reading the zone", error))
     }
 
-    /// The serial that a built-in zone is served with.
+    /// Returns the serial that a built-in zone is served with.
     pub(super) fn builtin_serial(&self, zone: &ZoneRef) -> u32 {
         let apex = if zone.is_project() {
             &self.zones.domain
@@ -129,7 +135,7 @@ impl App {
         self.published.load().zone_serial(apex)
     }
 
-    /// Stored data as users see it.
+    /// Converts stored data to what users see, by adding the defaults and the effective serial.
     fn with_defaults(&self, zone: &ZoneRef, name: &DnsName, stored: &NameData) -> Result<NameData, ApiError> {
         let mut data = stored.clone();
         let mut defaults = self.defaults(zone, name)?;
@@ -152,7 +158,8 @@ impl App {
         Ok(data)
     }
 
-    /// What to store so that users see the data after an edit.
+    /// The inverse of [`Self::with_defaults`]: returns the data to store so that users see the result of an
+    /// edit.
     fn without_defaults(
         &self,
         zone: &ZoneRef,
@@ -174,7 +181,8 @@ impl App {
             let offset = raised.or_else(|| held.stored.set(Rtype::SOA).and_then(serial::of_soa));
             stored.put(serial::with_serial(soa, offset.unwrap_or(0)));
         }
-        // One default address cannot be left out alone: a stored address replaces both.
+        // Any stored address replaces both default addresses. A default set is therefore omitted only if no
+        // custom set would hide it.
         let own: Vec<Rtype> = stored
             .sets
             .iter()
@@ -240,6 +248,7 @@ impl App {
         self.visible(zone, &reading)
     }
 
+    /// Returns the data of the names as users see it.
     fn visible(&self, zone: &ZoneRef, reading: &Reading) -> Result<Names, ApiError> {
         let seen = |(name, held): (&DnsName, &Held)| {
             Ok((name.clone(), self.with_defaults(zone, name, &held.stored)?))
@@ -247,8 +256,9 @@ impl App {
         reading.names.iter().map(seen).collect()
     }
 
-    /// Reads names under every key that they may have. `may_edit_cluster` decides who gets a new name `PROJECT.DOMAIN` that is
-    /// written through the domain. An import `overwrites` values that cannot be read.
+    /// Reads names from Chainfire, under every key that they may be stored at. `may_edit_cluster` decides
+    /// which zone gets a new name `PROJECT.DOMAIN` that is written through the domain. With `overwrites`, as
+    /// in an import, an unreadable value is treated as empty instead of as an error.
     async fn hold(
         &self,
         zone: &ZoneRef,
@@ -304,7 +314,7 @@ impl App {
         Ok(reading)
     }
 
-    /// The zone under which a new name is stored.
+    /// Returns the zone under which a new name is stored.
     fn new_holder(&self, zone: &ZoneRef, name: &DnsName, may_edit_cluster: bool) -> DnsName {
         let project = self.zones.project_zone_of(name).filter(|project| {
             self.project_at(project).is_some() && (zone.is_project() || project != name || !may_edit_cluster)
@@ -317,7 +327,8 @@ impl App {
         project.unwrap_or_else(|| cluster.clone())
     }
 
-    /// Checks a plan and turns it into writes. What changes only defaults is dropped.
+    /// Authorizes and validates a plan, and turns it into writes. Edits that leave the stored data unchanged
+    /// are dropped.
     fn writes(
         &self,
         editor: &Editor,
@@ -412,7 +423,7 @@ impl App {
         Ok(())
     }
 
-    /// Runs writes with their history entries in one transaction. `None`: a condition failed.
+    /// Commits writes and their history entries in one transaction. Returns `None` if a condition failed.
     async fn commit(
         &self,
         editor: &Editor,
@@ -446,6 +457,8 @@ impl App {
         Ok(done.succeeded.then_some(Done { revision, id }))
     }
 
+    /// Applies an edit to names of a built-in zone, and retries if a concurrent change invalidates what was
+    /// read.
     pub(super) async fn change_builtin(
         &self,
         editor: &Editor,
@@ -477,7 +490,8 @@ impl App {
             }
             self.check_size(&writes).await?;
             self.admit_writes(&writes, reserved).await?;
-            // Comparing single keys lets changes of other names proceed at the same time. A name takes up to three operations.
+            // For a small change, compare the individual keys, so that changes of other names can proceed
+            // concurrently. Each name needs up to three operations.
             let is_flat = names.len() <= NESTED_OPS;
             let when = if is_flat {
                 let same =
@@ -497,7 +511,8 @@ impl App {
         }
     }
 
-    /// A project's zone shows the SOA and NS that tools expect, but in DNS it has none.
+    /// Refuses changes to the SOA and NS of a project's zone. The API shows these records because tools
+    /// expect them, but they do not exist in DNS.
     fn refuse_project_soa(&self, zone: &ZoneRef, plan: &Plan) -> Result<(), ApiError> {
         let apex = plan
             .edits
@@ -517,8 +532,10 @@ impl App {
         Ok(())
     }
 
-    /// Also returns the revision of the last write. Beyond [`MAX_TXN_BYTES`] it takes several transactions, which put names
-    /// before they delete names.
+    /// Replaces all records of a built-in zone, and also returns the revision of the last write.
+    ///
+    /// Beyond [`MAX_TXN_BYTES`] this takes several transactions, with the deletions last. If it stops midway,
+    /// each name has either its old or its new records.
     pub(super) async fn replace_builtin(
         &self,
         editor: &Editor,
@@ -578,7 +595,7 @@ impl App {
     }
 }
 
-/// Cuts writes into transactions that Chainfire takes.
+/// Splits writes into batches that each fit in one transaction.
 fn batches(writes: &[Write]) -> Vec<&[Write]> {
     let mut batches = Vec::new();
     let mut start = 0;

@@ -1,5 +1,5 @@
-//! Projects' catalog zones (RFC 9432). A catalog is a primary zone whose member records the server keeps, so it has serials, IXFR
-//! and a history like any other.
+//! Projects' catalog zones (RFC 9432). A catalog is a primary zone whose member records the server maintains,
+//! so it has serials, IXFR and a history like any other zone.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,16 +24,18 @@ use super::{
     zone_ref::ZoneRef,
 };
 
-/// Catalogs of one project. Every change of a zone looks at each.
+/// Maximum number of catalog zones per project. Every change of a zone checks each of them.
 const MAX_CATALOGS: usize = 16;
-/// Their NOTIFY targets together. Each takes memory for every member.
+/// Maximum number of NOTIFY targets across a project's catalogs without an administrator's approval. Each
+/// target uses memory for every member.
 const MAX_TARGETS: usize = 16;
 
 fn too_long(_: ZoneError) -> ApiError {
     invalid("the catalog's name is too long for the names of its members")
 }
 
-/// Refuses a user's change of a name that the server keeps. Secondaries would delete the zones that it removes.
+/// Refuses a user's change to a name that the server maintains. If a member record were removed, secondaries
+/// would delete that zone.
 pub(super) fn refuse_generated(zone: &ZoneRef, name: &DnsName) -> Result<(), ApiError> {
     if zone.primary().is_some_and(PrimaryZone::is_catalog) && catalog_zone::is_generated(zone.name(), name) {
         return Err(invalid(format!(
@@ -45,7 +47,8 @@ pub(super) fn refuse_generated(zone: &ZoneRef, name: &DnsName) -> Result<(), Api
     Ok(())
 }
 
-/// Whether a catalog should list a zone. One that this server cannot read must not be removed from the secondaries.
+/// Returns whether a catalog should list a zone. While any zone is unreadable, a listed member that is not
+/// found stays listed, so that secondaries do not delete it.
 fn should_list(zones: &PrimaryZones, catalog: &PrimaryZone, member: &DnsName, is_listed: bool) -> bool {
     match zones.public(member) {
         Some(zone) => zones
@@ -56,7 +59,7 @@ fn should_list(zones: &PrimaryZones, catalog: &PrimaryZone, member: &DnsName, is
     }
 }
 
-/// The zones that a catalog lists now.
+/// Returns the zones that a catalog currently lists.
 pub(super) fn listed(catalog: &PrimaryZone) -> Vec<DnsName> {
     let member =
         |node: &DnsName| DnsName::from_wire(catalog.get(node).set(Rtype::PTR)?.rdatas().first()?).ok();
@@ -69,8 +72,8 @@ pub(super) fn listed(catalog: &PrimaryZone) -> Vec<DnsName> {
 }
 
 impl App {
-    /// Gives a new catalog its records. It has its members from the start: an empty one would make the secondaries of an
-    /// earlier catalog of this name delete their zones.
+    /// Adds the generated records to a new catalog. It must list its members from the start: an empty catalog
+    /// would make the secondaries of an earlier catalog with this name delete their zones.
     pub(super) fn fill_catalog(&self, head: &Head, names: &mut Names) -> Result<(), ApiError> {
         let apex = &head.name;
         catalog_zone::member(apex, apex).map_err(too_long)?;
@@ -96,7 +99,7 @@ impl App {
         Ok(())
     }
 
-    /// Checks a zone's role in catalogs. `old` is `None` for a new zone.
+    /// Validates a zone's catalog options, as a producer or as a member. `old` is `None` for a new zone.
     pub(super) fn check_catalog_options(
         &self,
         ctx: &OpContext,
@@ -151,7 +154,8 @@ impl App {
         }
     }
 
-    /// Makes a catalog list those of the `candidates` that belong in it, and not the others.
+    /// Adds or removes the member record of each of the `candidates`, according to whether it belongs in the
+    /// catalog.
     pub(super) async fn sync_catalog(
         &self,
         catalog: &Arc<PrimaryZone>,
@@ -170,7 +174,9 @@ impl App {
             return Ok(());
         }
         let edit = |names: &mut Names| {
-            // This server has the catalog's last change by now, and so all that its writer knew: a lagging one undoes nothing.
+            // Decide again with the current zones. This server has now loaded the catalog's latest change,
+            // and with it everything that the change's writer knew, so a lagging server cannot undo a newer
+            // update.
             let zones = self.primaries.load();
             for (node, (member, record)) in &wrong {
                 let data = names.entry(node.clone()).or_default();

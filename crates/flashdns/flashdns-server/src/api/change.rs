@@ -1,7 +1,8 @@
-//! Reads and changes the records of any zone. Every way to edit records ends here, so all share one set of checks.
+//! Reads and changes the records of any zone. Every API that edits records goes through this module, so they
+//! all share the same checks.
 //!
 //! ```text
-//!   read the names ── the caller's edit ── what differs ── validate, authorize ── one guarded write, with its history entry
+//!   read the names ── apply the caller's edit ── diff ── validate, authorize ── one guarded write, with its history entry
 //! ```
 //! `builtin` and `primary` do the reading and writing for the two ways in which zones are stored.
 
@@ -29,42 +30,44 @@ pub(crate) const CREATE: &str = "dns.record.create";
 pub(crate) const DELETE: &str = "dns.record.delete";
 pub(crate) const LIST: &str = "dns.record.list";
 
-/// Bytes of data at one name. In hexadecimal they must fit in a request to Chainfire.
+/// Maximum size of the data at one name. When hex-encoded, it must still fit in a request to Chainfire.
 const MAX_NAME_BYTES: usize = 240 << 10;
 
 /// Where a zone's records are read from.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Read {
-    /// This server's state: it may lag by a moment, and needs no Chainfire.
+    /// This server's state, which may lag slightly but does not need Chainfire.
     Local,
     /// Chainfire. `If-Match` must see a change that another server has just made.
     Linearizable,
 }
 
-/// Edits the names that it is given. It may run again when another change comes first.
+/// Edits the given names in place. It may be called again if a concurrent change commits first.
 pub(crate) type EditFn<'a> = &'a (dyn Fn(&mut Names) -> Result<(), ApiError> + Sync);
 
-/// Who makes a change.
+/// The author of a change, with their permissions and key scope.
 #[derive(Clone, Debug)]
 pub(crate) struct Editor {
-    /// `None`: FlashDNS itself.
+    /// The caller, or `None` for a change that FlashDNS makes itself.
     ctx: Option<OpContext>,
     scope: Arc<KeyScope>,
     pub(crate) author: Author,
-    /// Permissions that are needed at names even if nothing changes there.
+    /// Permissions that are required at each name even if the name does not change.
     pub(crate) required: BTreeMap<DnsName, BTreeSet<&'static str>>,
-    /// The edit decides whether names follow a VM. Otherwise a name stops following when its addresses are edited.
+    /// Whether the edit itself sets which names follow a VM. Otherwise a name stops following when its
+    /// addresses are edited.
     pub(crate) manages_follows: bool,
-    /// A request that consists of this change alone. Its audit record may be committed with the change.
+    /// Set if the request consists of this change alone, so that its audit record can be committed with the
+    /// change.
     pub(crate) audit: Option<hearth_api::audit::AuditedCall>,
 }
 
-/// A change that was made.
+/// A committed change.
 #[derive(Debug)]
 pub(crate) struct Done {
     /// Chainfire's revision.
     pub(crate) revision: i64,
-    /// Its ID in the history.
+    /// The ID of the change's history entry.
     pub(crate) id: String,
 }
 
@@ -72,21 +75,21 @@ pub(crate) struct Done {
 #[derive(Debug)]
 pub(crate) struct Replaced {
     pub(crate) edits: Vec<Edit>,
-    /// Wanted names that had their data already.
+    /// Number of requested names whose data was already as requested.
     pub(crate) unchanged: usize,
     pub(crate) transactions: usize,
 }
 
-/// What a change does.
+/// The edits that a change makes.
 #[derive(Debug, Default)]
 pub(super) struct Plan {
     pub(super) edits: Vec<Edit>,
-    /// A serial that was asked for and is newer than the zone's.
+    /// The serial that the caller requested, if it is newer than the zone's.
     pub(super) serial: Option<u32>,
 }
 
 impl Editor {
-    /// `what` describes the change in the history.
+    /// Creates an editor for an API caller. `what` describes the change in the history.
     pub(crate) fn new(ctx: &OpContext, what: &'static str) -> Self {
         let mut editor = Self::system(what);
         editor.author.actor = ctx.actor().name().to_owned();
@@ -111,7 +114,7 @@ impl Editor {
         }
     }
 
-    /// The same caller, within the limits of a key.
+    /// Restricts the editor to the scope of a TSIG key.
     pub(crate) fn with_key(mut self, key: &KnownKey) -> Self {
         self.scope = key.scope.clone();
         self
@@ -129,7 +132,8 @@ impl Editor {
 }
 
 impl Plan {
-    /// Adds the change of a name, unless there is none.
+    /// Adds the edit of a name, unless its data is unchanged. An existing SOA cannot be removed, and its
+    /// serial can only move forward.
     pub(super) fn add(&mut self, editor: &Editor, name: &DnsName, mut before: NameData, mut after: NameData) {
         if let Some(old) = before.set(Rtype::SOA) {
             let new = after.set(Rtype::SOA).unwrap_or(old);
@@ -152,8 +156,8 @@ impl Plan {
         }
     }
 
-    /// Adds the change that an import makes at a name. A zone file cannot express annotations and followed VMs, so they stay
-    /// unless the file removes their records.
+    /// Adds the edit that an import makes at a name. A zone file cannot express annotations or followed VMs,
+    /// so these are retained unless the file removes their records.
     pub(super) fn replace(
         &mut self,
         editor: &Editor,
@@ -174,7 +178,7 @@ impl Plan {
         self.add(editor, name, before, after);
     }
 
-    /// Runs an edit on what names hold.
+    /// Runs an edit on the current data of the names, and returns the differences as a plan.
     pub(super) fn of_edit(editor: &Editor, held: Names, edit: EditFn<'_>) -> Result<Self, ApiError> {
         let mut wanted = held.clone();
         edit(&mut wanted)?;
@@ -196,7 +200,8 @@ impl Plan {
     }
 }
 
-/// Checks the permissions and key limits of one change. It remembers decisions, because a change may have a million names.
+/// Checks the permissions and key scope of one change. It caches granted permissions, because a change may
+/// have a million names.
 pub(super) struct Gate<'a> {
     app: &'a App,
     editor: &'a Editor,
@@ -230,7 +235,7 @@ impl<'a> Gate<'a> {
         Ok(())
     }
 
-    /// Checks a key's limits for a name. `zones` are the IDs of the zones that have it.
+    /// Checks that a name is within the key's scope. `zones` are the IDs of the zones that contain the name.
     fn within_scope(
         &self,
         zones: &[String],
@@ -247,7 +252,8 @@ impl<'a> Gate<'a> {
         Err(outside_scope(format!("`{name}`")))
     }
 
-    /// Checks a name before the edit sees its data, since an error of the edit can reveal that data.
+    /// Checks that the caller has some access to a name. This must happen before the edit runs, because the
+    /// edit's errors can reveal the name's data.
     pub(super) fn open(
         &mut self,
         zones: &[String],
@@ -340,7 +346,7 @@ fn validate(is_primary: bool, name: &DnsName, data: &NameData) -> Result<(), Api
 }
 
 impl App {
-    /// All names of a zone, without the records of running VMs.
+    /// Returns all names of a zone, without the records of running VMs.
     pub(crate) async fn read_zone(&self, zone: &ZoneRef, read: Read) -> Result<Names, ApiError> {
         let ZoneRef::Primary(primary) = zone else {
             return self.read_builtin(zone, read).await;
@@ -359,7 +365,8 @@ impl App {
         self.off_thread(all).await
     }
 
-    /// Some names of a zone, as Chainfire has them now. A name without data is present and empty.
+    /// Returns the current data of the given names, linearizably. A name without data is returned with empty
+    /// data.
     pub(crate) async fn read_names(
         &self,
         zone: &ZoneRef,
@@ -376,8 +383,8 @@ impl App {
             .collect())
     }
 
-    /// Changes names of a zone atomically, and waits until this server answers with the change. `None`: `edit` changed
-    /// nothing.
+    /// Changes names of a zone atomically, and waits until this server serves the change. Returns `None` if
+    /// `edit` changed nothing.
     pub(crate) async fn change_names(
         &self,
         editor: &Editor,
@@ -403,7 +410,7 @@ impl App {
         Ok(done)
     }
 
-    /// Makes a zone hold exactly these names. In a primary zone that is atomic at any size.
+    /// Replaces the zone's contents with exactly these names. For a primary zone this is atomic at any size.
     pub(crate) async fn replace_zone(
         &self,
         editor: &Editor,
@@ -429,6 +436,7 @@ impl App {
         Ok(replaced)
     }
 
+    /// Logs a committed change, and waits until this server serves it.
     async fn finish(&self, editor: &Editor, zone: &ZoneRef, names: usize, revision: i64) {
         let Author {
             actor, request, what, ..
@@ -445,7 +453,7 @@ impl App {
             );
         }
         if let Some(zone) = zone.primary() {
-            // Late or not, the change stands.
+            // The change is committed, so a timeout here is not an error.
             let _ = self.at_revision(&zone.id, revision).await;
         } else {
             self.served(revision).await;

@@ -1,7 +1,8 @@
-//! Signed zones: sign, show, roll keys, note what the zone above has, unsign.
+//! DNSSEC operations of the API: sign and unsign a zone, show, import, export and roll its keys, and confirm
+//! the parent's DS.
 //!
-//! A project's part of the domain is signed with the domain. A primary zone's keys are in its head, and a built-in zone's
-//! have an entry of their own.
+//! A project's part of the domain is signed with the domain. A primary zone's keys are stored in its head,
+//! and a built-in zone's in a separate entry.
 
 use chainfire_client::Update;
 use flashdns_client::{
@@ -42,7 +43,7 @@ use super::{
 
 const SIGN: &str = "dns.zone.sign";
 
-/// Turns a zone's keys into new ones; `None`: the zone is not signed.
+/// Computes a zone's new key set from its current one. `None` means that the zone is not signed.
 type KeysFn<'a> = &'a (dyn Fn(Option<StoredZone>) -> Result<Option<StoredZone>, ApiError> + Sync);
 
 pub(super) fn import_error(error: ImportError) -> ApiError {
@@ -52,7 +53,7 @@ pub(super) fn import_error(error: ImportError) -> ApiError {
     }
 }
 
-/// The data of the DNSKEY in a record, in a `.key` file with its comments, or on its own.
+/// Parses DNSKEY RDATA from a full record, from a `.key` file with comments, or from the bare RDATA.
 fn read_dnskey(zone: &DnsName, text: &str) -> Result<Box<[u8]>, ApiError> {
     let lines = text.trim_start_matches('\u{feff}').split(['\r', '\n']);
     let code = lines.filter_map(|line| line.split(';').next());
@@ -132,7 +133,7 @@ fn read_denial(denial: &Denial) -> Result<signing::Denial, ApiError> {
 }
 
 pub(super) fn check_denial(zone: &DnsName, denial: &signing::Denial) -> Result<(), ApiError> {
-    // A hash takes a label of 32 bytes and its length.
+    // A hashed owner name adds a label of 32 bytes and its length byte.
     if matches!(denial, signing::Denial::Nsec3(_)) && zone.wire().len() + 33 > MAX_NAME {
         return Err(invalid("the zone's name is too long for NSEC3"));
     }
@@ -177,13 +178,13 @@ fn not_signed(zone: &DnsName) -> ApiError {
         .hint("sign it with `hearth dns sign ZONE`")
 }
 
-/// The keys of a zone that must be signed.
+/// Returns the validated key set, or an error if the zone is not signed.
 fn existing(zone: &DnsName, found: Option<StoredZone>) -> Result<StoredZone, ApiError> {
     found.ok_or_else(|| not_signed(zone))?.validated().map_err(broken)
 }
 
 impl App {
-    /// The zone of that name, when it is one that can be signed and the caller may do `action` in it.
+    /// Looks up a zone, and checks that the caller may perform `action` in it and that it can be signed.
     fn signable(&self, ctx: &OpContext, action: &'static str, zone: &str) -> Result<ZoneRef, ApiError> {
         let zone = self.open_zone(ctx, action, zone)?;
         if !zone.is_project() {
@@ -258,7 +259,8 @@ impl App {
 
     pub(super) async fn export_keys(&self, ctx: &OpContext, zone: &str) -> Result<ExportedKeys, ApiError> {
         let zone = self.signable(ctx, SIGN, zone)?;
-        // A private key outlives the token, like a credential.
+        // A private key outlives the token, so exporting one requires the same kind of token as creating a
+        // credential.
         if !ctx.actor().can_make_credentials() {
             return Err(ApiError::new(
                 ErrorKind::Unauthenticated,
@@ -285,7 +287,8 @@ impl App {
             None => {
                 let found = dnssec::table(&self.store).get(&zone.id()).await?;
                 if let Some(found) = &found {
-                    // Keys also change by themselves, and whoever sees a new state may query it at once.
+                    // Keys also change through automatic rollovers. Wait until this server serves the state
+                    // that is returned, because the caller may query DNS for it at once.
                     self.served(found.revision).await;
                 }
                 found.map(|found| found.value)
@@ -325,7 +328,8 @@ impl App {
         let keys = keys.collect::<Result<Vec<_>, _>>()?;
         let add = |found: Option<StoredZone>| {
             let mut stored = found.unwrap_or_else(|| {
-                // Other servers answer NXDOMAIN, and a zone that moves in keeps doing so.
+                // Other servers answer with NXDOMAIN, so a migrated zone uses NSEC rather than compact denial
+                // to keep doing so.
                 let mut stored = StoredZone::empty(now_s);
                 stored.set_denial(&signing::Denial::Nsec);
                 stored
@@ -502,7 +506,7 @@ impl App {
         self.shown(zone, &existing(zone.name(), stored)?)
     }
 
-    /// Replaces a zone's keys by compare-and-swap, and returns the new ones.
+    /// Replaces a zone's keys by compare-and-swap, and returns the new keys.
     async fn store_keys(
         &self,
         ctx: &OpContext,
@@ -513,7 +517,8 @@ impl App {
         self.store_keys_and_chain(ctx, zone, what, edit, None).await
     }
 
-    /// Also sets whether a primary zone answers with its chain. A newly signed zone does not.
+    /// Like [`Self::store_keys`], but `chain` also sets whether a primary zone answers queries with its NSEC
+    /// or NSEC3 chain. `None` keeps the setting, which is off for a newly signed zone.
     async fn store_keys_and_chain(
         &self,
         ctx: &OpContext,

@@ -50,7 +50,8 @@ impl DryRunState for App {
         Box::pin(async {
             self.load_registry().await?;
             Ok(Self {
-                // Taken before the store's first read, so no zone is newer than its head there.
+                // The zones are copied before the dry run's first read from Chainfire, so no zone is newer
+                // than the head that the dry run reads.
                 primaries: Arc::new(ArcSwap::new(self.primaries.load_full())),
                 store: self.store.for_dry_run(),
                 zone_locks: Arc::default(),
@@ -72,7 +73,7 @@ impl DryRunState for App {
 }
 
 impl App {
-    /// Loads a head of a dry run, which no watch reports.
+    /// Loads a zone whose head a dry run has changed, since no watch reports such changes.
     pub(super) async fn reload_zone(&self, key: &[u8], is_in_order: bool) -> Result<(), ApiError> {
         assert!(self.store.is_dry_run(), "only the state task publishes zones");
         let mut zones = PrimaryZones::clone(&self.primaries.load());

@@ -13,7 +13,7 @@ use super::{
     secondary::Readable,
 };
 
-/// The served records of a zone; `None` if it has no SOA.
+/// Builds a zone file from a zone's served records. Returns `None` if the zone has no SOA.
 fn zone_file(apex: DnsName, mut names: Names) -> Option<ZoneFile> {
     let data = names.get_mut(&apex)?;
     let soa = data.set(Rtype::SOA)?.clone();
@@ -23,7 +23,8 @@ fn zone_file(apex: DnsName, mut names: Names) -> Option<ZoneFile> {
 }
 
 impl App {
-    /// The zone as a file, and its ETag. That leaves out the SOA, whose serial also changes with other zones.
+    /// Returns the zone file and its ETag. The ETag omits the SOA, whose serial may also change when other
+    /// zones do.
     pub(super) async fn export_zone(
         &self,
         ctx: &OpContext,

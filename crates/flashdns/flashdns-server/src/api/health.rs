@@ -1,4 +1,5 @@
-//! What the server reports to the monitor. The field names are read by monitors of other releases.
+//! The health report for the monitor. Monitors of other releases read it, so its field names must stay
+//! stable.
 
 use std::collections::HashMap;
 
@@ -21,7 +22,8 @@ use serde_json::{Value, json};
 
 use super::app::App;
 
-/// Problems of one kind and owner in a report. A dead primary may have thousands of zones.
+/// Maximum number of problems of one kind and owner in a report. A dead primary may affect thousands of
+/// zones.
 const MAX_PROBLEMS: usize = 100;
 
 pub(crate) fn router(app: App, shared: SyncArc<ServerContext>) -> Router {
@@ -82,7 +84,7 @@ async fn report(
     let mut unserved = Vec::new();
     let mut stale = Vec::new();
     for (zone, reasons) in &copies.excluded {
-        // For the other reasons, the zone is served from another source.
+        // With `Primary` and `OtherCatalog`, the zone is still served from another source.
         let reason = reasons
             .iter()
             .find(|(_, reason)| !matches!(reason, Exclusion::Primary | Exclusion::OtherCatalog(_)));
@@ -119,7 +121,7 @@ fn problem(zone: &str, project: &str, detail: &str) -> Value {
     json!({ "zone": zone, "project": project, "detail": detail })
 }
 
-/// The tag of the KSK whose DS may now be published.
+/// Returns the tag of the KSK whose DS may now be published.
 fn ready_ksk(zone: &StoredZone) -> Option<String> {
     let state = zone.keys();
     let ready = state

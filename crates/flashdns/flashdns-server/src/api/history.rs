@@ -18,12 +18,12 @@ use super::{
     wire::{ChangePage, HistoryQuery},
 };
 
-/// Changes on a page of the history.
+/// Default and maximum number of changes on one page of the history.
 const DEFAULT_CHANGES: u32 = 20;
 const MAX_CHANGES: u32 = 100;
 
 impl App {
-    /// The changes of a zone, newest first.
+    /// Lists a zone's changes, newest first.
     pub(super) async fn history(
         &self,
         ctx: &OpContext,
@@ -52,7 +52,8 @@ impl App {
         })
     }
 
-    /// Takes a change back: every name becomes what it was before it, when nobody has changed it since.
+    /// Reverts a change by restoring each name's previous data. Fails if any of the names has been changed
+    /// since.
     pub(super) async fn undo(&self, ctx: &OpContext, zone: &str, id: &str) -> Result<Undone, ApiError> {
         self.open_zone(ctx, CREATE, zone)?;
         let zone = self.open_zone(ctx, DELETE, zone)?;
@@ -86,7 +87,7 @@ impl App {
     }
 }
 
-/// Whether data is the same but for the serial, which every change raises.
+/// Compares data while ignoring the SOA serial, which every change increases.
 fn is_same(a: &NameData, b: &NameData) -> bool {
     let comparable = |data: &NameData| {
         let mut data = data.clone();

@@ -28,7 +28,7 @@ use super::{
     zones::NewPrimary,
 };
 
-/// Largest request: the files, with room for JSON's escapes.
+/// Maximum size of a request: the files plus headroom for JSON escapes.
 pub(super) const MAX_REQUEST_BYTES: usize = MAX_IMPORT_BYTES + MAX_IMPORT_BYTES / 4;
 const MAX_DIFF_BYTES: usize = 4 << 20;
 const GENERATED: &str =
@@ -37,10 +37,11 @@ const HIDDEN: &str =
     "stored but not served, because a closer zone answers for these names; `hearth dns zone show` names it";
 const MANAGED: &str = "the server manages the SOA and NS of a project's built-in zone";
 
-/// What a zone file says.
+/// The contents of a parsed zone file.
 pub(super) struct Parsed {
     pub(super) names: Names,
     has_soa: bool,
+    /// Number of apex record sets (SOA and NS) that were skipped because the server manages them.
     passed_over: usize,
     notes: Vec<Note>,
 }
@@ -93,7 +94,7 @@ pub(super) async fn import_zone_files(
     PathParams(zone): PathParams<String>,
     request: Request,
 ) -> Result<Json<ImportReport>, ApiError> {
-    // The body can be large, so it is read only for a caller who could use it.
+    // The body can be large, so read it only if the caller may import into the zone or create it.
     let opened = match app.open_for_import(&ctx, &zone) {
         Err(error) if error.kind != ErrorKind::NotFound || zone.contains('@') => return Err(error),
         Err(error) if !app.may_create_zones(&ctx) => {
@@ -127,13 +128,13 @@ impl App {
         self.open_zone(ctx, DELETE, zone)
     }
 
-    /// Bounds the zone files that are in memory at once.
+    /// Acquires a permit that bounds the number of zone files in memory.
     pub(super) async fn reader_slot(&self) -> Result<SemaphorePermit<'_>, ApiError> {
         let slot = self.readers.acquire().await;
         slot.map_err(|error| ApiError::internal("reading the zone file", error))
     }
 
-    /// Reads a file for a zone, or for a primary zone that does not exist yet.
+    /// Parses a zone file for `zone`, or for a new primary zone if `zone` is `None`.
     pub(super) async fn read_zone_file(
         &self,
         zone: Option<&ZoneRef>,
@@ -169,7 +170,7 @@ impl App {
                     None => record_rule(&apex, true, name, rtype),
                 };
                 if matches!(rtype, Rtype::NS | Rtype::DS) {
-                    // What follows a delegation is glue.
+                    // Records below a delegation are glue, so they need no warning.
                     closer.remove(name);
                 }
                 let is_hidden = !closer.is_empty()
@@ -225,7 +226,7 @@ impl App {
         if !parsed.has_soa {
             self.complete_fragment(zone, &mut names).await?;
         }
-        // Hosters often leave their own NS records out of an export.
+        // DNS hosting providers often omit their own NS records from an export, so keep the existing ones.
         if let Some(servers) = zone
             .primary()
             .and_then(|primary| primary.get(zone.name()).set(Rtype::NS).cloned())
@@ -242,8 +243,9 @@ impl App {
             .await
     }
 
-    /// A file without an SOA is a hoster's export, or a fragment that would empty the zone. It keeps the SOA and NS, and must
-    /// not remove any other RRset.
+    /// Completes a file that has no SOA with the zone's current SOA and NS. Such a file is either a hosting
+    /// provider's export or a fragment that would empty the zone, so it is refused if it would remove any
+    /// other RRset.
     async fn complete_fragment(&self, zone: &ZoneRef, names: &mut Names) -> Result<(), ApiError> {
         let apex = zone.name();
         for (name, data) in self.read_zone(zone, Read::Linearizable).await? {
@@ -338,6 +340,8 @@ fn report(parsed: Parsed, replaced: &Replaced, dry_run: bool, shows_diff: bool) 
             NoteKind::Warning => report.warnings.push(shown),
         }
     }
+    // The diff lists the records that only the old data has (`-`), then those that only the new data has
+    // (`+`).
     let mut bytes = 0;
     for edit in edits.iter().filter(|_| shows_diff) {
         for (sign, these, others) in [('-', &edit.before, &edit.after), ('+', &edit.after, &edit.before)] {

@@ -1,4 +1,5 @@
-//! TSIG keys of the caller: made, listed, deleted. A secret is shown once, in the answer that makes it.
+//! Creates, lists and deletes TSIG keys. A secret is returned only once, in the response that creates the
+//! key.
 
 use aws_lc_rs::rand;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
@@ -21,15 +22,16 @@ use super::{
     app::{App, invalid, store_error},
 };
 
-/// Keys of one principal.
+/// Maximum number of keys per principal.
 const MAX_KEYS_PER_OWNER: usize = 32;
-/// For those who may edit the cluster's zones, and import servers with a key for each zone.
+/// Separate limit for the `listed_only` keys of a principal who may edit the cluster's zones. An imported
+/// server may have one key per zone.
 const MAX_KEYS_PER_IMPORTER: usize = 4096;
-/// Shortest secret that may be brought along, in bytes (RFC 8945, 6.1: 128 bits and more).
+/// Minimum length of a supplied secret (RFC 8945, 6.1: at least 128 bits).
 const MIN_SECRET: usize = 16;
 const MAX_SECRET: usize = 128;
 
-/// Entries of each list of limits.
+/// Maximum number of zones, of names and of types in a key's scope.
 const MAX_LIMITS: usize = 64;
 
 fn shown(ctx: &OpContext, name: &DnsName, known: &KnownKey) -> KeyDetails {
@@ -57,7 +59,7 @@ fn shown(ctx: &OpContext, name: &DnsName, known: &KnownKey) -> KeyDetails {
     key
 }
 
-/// Reads a name, or a pattern with one `*` label.
+/// Parses a name, or a pattern with one `*` label.
 fn parse_pattern(text: &str) -> Result<DnsName, ApiError> {
     let pattern = flashdns_core::typed::name(text)
         .map_err(|error| invalid(format!("invalid name `{text}`: {error}")))?;
@@ -79,18 +81,21 @@ fn parse_name(name: &str) -> Result<DnsName, ApiError> {
 }
 
 impl App {
-    /// Whether the caller may see and delete everybody's keys: those who edit the cluster's own zones.
+    /// Returns whether the caller may see and delete all keys, which requires the permission to delete the
+    /// cluster's own records.
     fn minds_all_keys(ctx: &OpContext) -> bool {
         ctx.check("dns.record.delete", &ResourceRef::Root).is_ok()
     }
 
-    /// Whether a key is the caller's, or is limited to a project in which the caller may do `action`.
+    /// Returns whether the caller owns the key, or the key is limited to a project in which the caller may
+    /// perform `action`.
     fn minds_key(&self, ctx: &OpContext, action: &'static str, known: &KnownKey) -> bool {
         let project = known.scope.project;
         known.owner == *ctx.actor().subject()
             || (project.is_some() && ctx.check(action, &self.resource(project)).is_ok())
     }
 
+    /// Validates the requested limits, and checks that the caller may create a key with them.
     fn read_scope(&self, ctx: &OpContext, new: &CreateKey) -> Result<KeyScope, ApiError> {
         if new.zones.len().max(new.names.len()).max(new.types.len()) > MAX_LIMITS {
             return Err(invalid(format!(
@@ -160,7 +165,8 @@ impl App {
         self.create_scoped_key(ctx, new, scope, None).await
     }
 
-    /// Checks that the caller may hold a key, and that its own credential may create a lasting one.
+    /// Checks that the caller has access to some DNS zone, and that its credential may create long-lived
+    /// credentials.
     fn check_creator(&self, ctx: &OpContext, parent: Option<&KnownKey>) -> Result<(), ApiError> {
         self.authorizer.can_decide("dns.key.create")?;
         let projects = self.authorizer.projects_visible_to(ctx.actor());
@@ -188,7 +194,8 @@ impl App {
         Ok(())
     }
 
-    /// Ties the keys of earlier releases to their owners' current credentials, so that the next revocation ends them too.
+    /// Binds keys that earlier releases created to their owners' current credentials, so that the next
+    /// revocation also revokes these keys.
     pub(super) async fn record_missing_key_sources(&self) -> Result<(), ApiError> {
         for (name, known) in self.keys.load_full().iter() {
             let Some(Ok(actor)) = known.delegation.is_none().then(|| known.actor(&self.authorizer)) else {
@@ -203,6 +210,8 @@ impl App {
                 delegation: self.authorizer.delegation_of(&actor),
                 parent: None,
             };
+            // Write the source only if the key is unchanged and no source has been recorded since the key was
+            // written.
             let unchanged = [
                 Compare::mod_revision(keys::key(name)).equal(stored.mod_revision),
                 Compare::mod_revision(key_source::key(name)).less(stored.mod_revision),
@@ -213,7 +222,8 @@ impl App {
         Ok(())
     }
 
-    /// `parent` is the key that the caller has authenticated with, if any.
+    /// Creates a key with an already validated scope. `parent` is the key that the caller authenticated with,
+    /// if any.
     pub(super) async fn create_scoped_key(
         &self,
         ctx: &OpContext,
@@ -238,14 +248,15 @@ impl App {
         );
         self.check_creator(ctx, parent)?;
         let algorithm = Algorithm::named(&new.algorithm).ok_or_else(|| {
-            let known = Algorithm::ALL.map(Algorithm::name).join(", ");
+            let supported = Algorithm::ALL.map(Algorithm::name).join(", ");
             invalid(format!(
-                "unsupported algorithm `{}`; use one of {known}",
+                "unsupported algorithm `{}`; use one of {supported}",
                 new.algorithm
             ))
         })?;
         let subject = ctx.actor().subject();
         let ring = self.keys.load();
+        // Creating a `listed_only` key again with the same secret and settings succeeds without a change.
         if let Some((known, secret)) = ring
             .get(&name)
             .zip(new.secret.as_ref())
@@ -317,7 +328,7 @@ impl App {
         })
     }
 
-    /// A key that the caller may see and delete.
+    /// Returns a key that the caller may see and delete.
     pub(super) fn own_key(&self, ctx: &OpContext, name: &DnsName) -> Result<KnownKey, ApiError> {
         self.find_key(ctx, "dns.key.delete", name)
     }
@@ -371,7 +382,7 @@ fn put_source(name: &DnsName, source: &KeySource) -> Result<Op, ApiError> {
     Ok(Op::put(key_source::key(name), value))
 }
 
-/// The secret given in base64, or a new one.
+/// Decodes the supplied base64 secret, or generates a new one.
 fn secret(algorithm: Algorithm, given: Option<&str>) -> Result<Vec<u8>, ApiError> {
     let Some(given) = given else {
         let mut secret = vec![0; algorithm.length()];

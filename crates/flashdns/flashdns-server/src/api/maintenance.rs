@@ -1,5 +1,6 @@
-//! Keeps primary zones current: catalogs' members, names that follow a VM, DNSSEC key rollovers, and the serial
-//! after a restore. Every server does this; each step is a guarded write that only one of them makes.
+//! Background maintenance of primary zones: catalog members, names that follow a VM, DNSSEC key rollovers,
+//! and the serial after a restore. Every server runs it. Each step is a compare-and-swap, so only one server
+//! applies it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -33,28 +34,32 @@ use super::{
     zone_ref::ZoneRef,
 };
 
-/// Changes that come together are looked at together.
+/// Delay before a pass, so that a burst of changes is handled together.
 const GATHER: Duration = Duration::from_millis(50);
-/// The time between two passes over all zones. A change causes a pass over the zones that it affects.
+/// The time between two passes over all zones. In between, a change triggers a pass over the zones that it
+/// affects.
 const PERIOD: Duration = Duration::from_secs(60);
 const ORPHAN_PERIOD: Duration = Duration::from_secs(3600);
-/// How soon a zone is looked at again after a failure.
+/// Delay before a zone's maintenance is retried after a failure.
 const RETRY: Duration = Duration::from_secs(2);
 
-/// What the passes have seen.
+/// The state that is carried from one pass to the next.
 #[derive(Default)]
 struct Progress {
     zones: Arc<PrimaryZones>,
     /// IDs of the zones with names that follow a VM.
     following: BTreeSet<String>,
+    /// IDs of the zones whose maintenance failed in the last pass.
     failed: BTreeSet<String>,
 }
 
 impl Progress {
-    /// The IDs of the zones to look at. A catalog comes with the zones that may have to enter or leave it.
+    /// Returns the IDs of the zones that need maintenance. Each catalog is mapped to the zones that may have
+    /// to be added to it or removed from it.
     fn advance(&mut self, zones: Arc<PrimaryZones>, is_full: bool) -> BTreeMap<String, Vec<DnsName>> {
         let before = std::mem::replace(&mut self.zones, zones.clone());
         let mut due = BTreeMap::<String, Vec<DnsName>>::new();
+        // The zones to check in full. For a catalog, this covers all its current and possible members.
         let mut whole = std::mem::take(&mut self.failed);
         for (old, new) in zones.changes_since(&before) {
             let Some(zone) = new.or(old) else { continue };
@@ -96,7 +101,7 @@ impl Progress {
     }
 }
 
-/// Runs until the stop. `changes` moves whenever anything in Chainfire changes that FlashDNS watches.
+/// Runs until shutdown. `changes` signals every change to the keys that FlashDNS watches in Chainfire.
 pub(crate) async fn run(app: App, mut changes: watch::Receiver<u32>, tasks: Tasks) -> Result<(), TaskError> {
     let mut clock = app.clock.moves();
     let mut next_sweep = Instant::now() + ORPHAN_PERIOD;
@@ -122,6 +127,7 @@ pub(crate) async fn run(app: App, mut changes: watch::Receiver<u32>, tasks: Task
     }
 }
 
+/// Returns the Chainfire key under which the followed VM or floating IP is published.
 fn followed_key(zone: &PrimaryZone, follow: &Follow) -> String {
     let project = &zone.head.project_name;
     let floating_ip = follow.floating_ip.clone().map(|name| AddressName {
@@ -133,8 +139,8 @@ fn followed_key(zone: &PrimaryZone, follow: &Follow) -> String {
     vm.or(floating_ip.map(|name| name.key())).unwrap_or_default()
 }
 
-/// Gives a name the addresses of the VM or floating IP whose published entry is `value`. Those in a private network mean
-/// nothing outside the project, so only a private zone gets them.
+/// Sets a name's addresses to those of the VM or floating IP whose published entry is `value`. Addresses in a
+/// private network are meaningless outside the project, so only a private zone gets them.
 pub(super) fn set_addresses(data: &mut NameData, zone: &PrimaryZone, follow: &Follow, value: Option<&[u8]>) {
     let vm = value.and_then(|value| names::parse(followed_key(zone, follow).as_bytes(), value).ok());
     let host = vm
@@ -192,7 +198,8 @@ impl App {
         }
     }
 
-    /// The entry that PlasmaVMC publishes while a VM runs.
+    /// Reads the published entry of the followed VM or floating IP. PlasmaVMC publishes a VM's entry while
+    /// the VM runs.
     pub(super) async fn read_vm(
         &self,
         zone: &PrimaryZone,
@@ -202,6 +209,7 @@ impl App {
         Ok(found.map_err(store_error)?.map(|kv| kv.value))
     }
 
+    /// Updates the names whose addresses differ from those of the VM or floating IP that they follow.
     async fn follow_vms(&self, zone: &Arc<PrimaryZone>) -> Result<(), ApiError> {
         let keys: Vec<String> = zone
             .followers()
@@ -215,7 +223,8 @@ impl App {
             let mut wanted = NameData::default();
             set_addresses(&mut wanted, zone, follow, value.as_deref());
             if !wanted.has_addresses_of(&zone.get(name)) {
-                // This server may lag behind another one that has made the change already.
+                // Read the entry again from Chainfire, because this server may lag behind another one that
+                // has already applied a newer address.
                 stale.push((name, follow, self.read_vm(zone, follow).await?));
             }
         }
@@ -241,6 +250,7 @@ impl App {
             .map(|_| ())
     }
 
+    /// Applies due key rollover steps, and increases the serial if Chainfire has been restored from a backup.
     async fn renew(&self, zone: &PrimaryZone, cluster: u64) -> Result<(), ApiError> {
         let now_s = self.clock.now_s();
         let needs_serial = |head: &Head| head.cluster != cluster;

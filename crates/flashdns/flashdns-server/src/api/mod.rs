@@ -60,13 +60,14 @@ use wire::{
 };
 pub(crate) use zone_ref::ZoneRef;
 
-/// Largest body with private keys or options.
+/// Maximum size of a request body with private keys or zone options.
 const MAX_KEYS_BYTES: u64 = 256 << 10;
-/// Largest body with records: a zone of about 100 000 record sets.
+/// Maximum size of a request body with records: enough for a zone of about 100 000 record sets.
 const MAX_CHANGES_BYTES: u64 = 16 << 20;
 /// Media type of zone files (RFC 4027).
 const ZONE_FILE: &str = "text/dns";
-/// Idempotency records and locks. They are outside the watched prefix `/flashdns/v1/`, so they do not change the serial.
+/// Key prefix of the idempotency records and locks. It is outside the watched prefix `/flashdns/v1/`, so
+/// these writes do not change the serial.
 pub(crate) const REQUESTS: &str = "/flashdns/requests/v1/";
 
 fn api() -> Api<App> {
@@ -116,13 +117,14 @@ fn api() -> Api<App> {
         .timestamp("ready_s", TimeUnit::Seconds, "ready_at")
 }
 
-/// The REST API, with `others` beside it.
+/// Builds the router of the REST API, merged with additional routes.
 pub(crate) fn router(app: App, tasks: &Tasks, others: Router) -> Router {
     let authorizer = app.authorizer.clone();
     let mut requests = RequestStore::new(&app.store, REQUESTS, tasks, move |parts| {
         authorizer.caller_scope(parts)
     });
-    // A response carries a TSIG secret only if there is a seal key.
+    // Stored responses may contain TSIG secrets, so seal them. Without a seal key, no response contains a
+    // secret.
     if let Some(sealer) = &app.sealer {
         requests = requests.sealed(&sealer.derive_key("flashdns requests"));
     }
@@ -130,10 +132,10 @@ pub(crate) fn router(app: App, tasks: &Tasks, others: Router) -> Router {
     api().into_router(app, requests, others)
 }
 
-/// The OpenAPI document, as it is committed in `openapi/flashdns.json`.
+/// Returns the OpenAPI document that is committed as `openapi/flashdns.json`.
 ///
 /// # Errors
-/// Never in practice: every part of it has a JSON form.
+/// Does not currently fail.
 pub fn openapi_json() -> Result<String, serde_json::Error> {
     Ok(api().into_document_text())
 }
@@ -168,7 +170,8 @@ async fn get_zone(
     PathParams(zone): PathParams<String>,
 ) -> Result<([(HeaderName, HeaderValue); 1], Json<ZoneDetails>), ApiError> {
     let zone = app.get_zone(&ctx, &zone)?;
-    // The serial, the size and the refresh status change by themselves.
+    // The ETag omits the serial, the size and the refresh status, which change independently of the zone's
+    // settings.
     let etag = etag_of(&(
         &zone.name,
         zone.copy.as_ref().map(|copy| (&copy.primaries, &copy.key)),

@@ -1,4 +1,5 @@
-//! Which names a project may give a primary zone, and which options. No zone may shadow another tenant's names.
+//! Checks which names and options a project may give a primary zone. No zone may shadow another tenant's
+//! names.
 
 use chainfire_client::{Compare, Op};
 use flashdns_client::zones::Visibility;
@@ -14,7 +15,7 @@ use super::app::{App, invalid, store_error};
 
 pub(super) const APPROVE: &str = "dns.zone.approve";
 const MAX_ZONES: usize = 100_000;
-/// Entries of each list in a zone's options.
+/// Maximum number of entries in each list of a zone's options.
 const MAX_LIST: usize = 64;
 const MAX_METADATA_BYTES: usize = 32 << 10;
 
@@ -25,7 +26,7 @@ fn taken(name: &DnsName) -> ApiError {
     )
 }
 
-/// Checks for a cluster administrator; `why` says what needs one.
+/// Requires the caller to be a cluster administrator. The closure explains why, for the error message.
 pub(super) fn require_approval(ctx: &OpContext, why: impl FnOnce() -> String) -> Result<(), ApiError> {
     match ctx.check(APPROVE, &ResourceRef::Root) {
         Ok(_) => Ok(()),
@@ -41,11 +42,12 @@ pub(super) fn require_approval(ctx: &OpContext, why: impl FnOnce() -> String) ->
 }
 
 impl App {
-    /// Brings this server's list of zones up to date, and returns the revision of its last change.
+    /// Waits until this server has loaded the current set of zones, and returns the revision at which that
+    /// set last changed.
     pub(super) async fn load_registry(&self) -> Result<i64, ApiError> {
         let found = self.store.get(REGISTRY).await.map_err(store_error)?;
         let revision = found.map_or(0, |kv| kv.mod_revision);
-        // Before the first zone, this still waits for the state to be loaded.
+        // If no zone was ever created, waiting for revision 1 still ensures that the state is loaded.
         if !self.served_zone(revision.max(1)).await {
             return Err(
                 ApiError::new(ErrorKind::Unavailable, "this server has not loaded all zones")
@@ -55,7 +57,9 @@ impl App {
         Ok(revision)
     }
 
-    /// Loads the list of zones, and makes the commit fail if that list changes.
+    /// Loads the current set of zones, and makes the commit fail if that set changes. The commit also writes
+    /// the registry key, so two concurrent commits cannot both pass the name checks and create conflicting
+    /// zones.
     pub(super) async fn guard_names(&self, commit: &mut Commit) -> Result<(), ApiError> {
         let revision = self.load_registry().await?;
         commit.when.push(Compare::mod_revision(REGISTRY).equal(revision));
@@ -63,7 +67,8 @@ impl App {
         Ok(())
     }
 
-    /// Checks that the zone `id` may have its name and visibility. A zone that `promotes` takes a secondary zone's place.
+    /// Checks that the zone `id` may have its name and visibility. With `promotes`, the zone replaces a
+    /// secondary zone of the same name.
     pub(super) fn check_placement(
         &self,
         ctx: &OpContext,
@@ -145,7 +150,8 @@ impl App {
         }
     }
 
-    /// A zone above or below another project's zone needs that project's consent, and must not hide any of its names.
+    /// Checks a zone that is above or below another project's zone. The caller must also be allowed to create
+    /// zones in that project, and the zone must not hide any of the other zone's names.
     fn check_neighbour(&self, ctx: &OpContext, name: &DnsName, other: &PrimaryZone) -> Result<(), ApiError> {
         let apex = &other.head.name;
         if ctx
@@ -169,7 +175,8 @@ impl App {
         Ok(())
     }
 
-    /// Checks the options that differ from `old`, and records who owns the keys that they name.
+    /// Checks the options that differ from `old`, and records the owners of the TSIG keys that the options
+    /// name.
     pub(super) fn check_options(
         &self,
         ctx: &OpContext,

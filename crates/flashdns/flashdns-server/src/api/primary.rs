@@ -1,5 +1,5 @@
-//! Writes to primary zones. A change is computed from this server's copy once that is current, and commits only if the zone's
-//! head has not moved since.
+//! Writes to primary zones. A change is computed from this server's copy of the zone once that copy is
+//! current, and commits only if the zone's head has not changed since.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -26,11 +26,11 @@ use super::{
     zone_ref::ZoneRef,
 };
 
-/// Names of one primary zone.
+/// Maximum number of names in one primary zone.
 pub(crate) const MAX_NAMES_PER_PRIMARY: usize = 2_000_000;
-/// Stored bytes of one primary zone, so that it cannot fill Chainfire.
+/// Maximum stored size of one primary zone, so that it cannot fill Chainfire.
 const MAX_ZONE_BYTES: usize = 256 << 20;
-/// Attempts of an import. Each compares the whole zone.
+/// Maximum number of attempts of an import. Each attempt compares the whole zone.
 const IMPORT_ATTEMPTS: u32 = 8;
 
 /// One lock per zone that is being changed. Changes on this server queue instead of failing each other's commits.
@@ -53,7 +53,7 @@ impl ZoneLocks {
     }
 }
 
-/// Changes a zone's head. It returns whether what is served changes, so that the serial must rise.
+/// Edits a zone's head. Returns whether the served data changes, in which case the serial is increased.
 pub(super) type HeadFn<'a> = &'a (dyn Fn(&mut Head) -> Result<bool, ApiError> + Sync);
 
 pub(super) fn primary_error(error: PrimaryError) -> ApiError {
@@ -63,7 +63,7 @@ pub(super) fn primary_error(error: PrimaryError) -> ApiError {
     }
 }
 
-/// A commit that changes nothing yet.
+/// Returns an empty commit on top of the head at the given revision.
 pub(super) fn commit_on(id: &str, base: i64, head: Head) -> Commit {
     Commit {
         id: id.to_owned(),
@@ -77,8 +77,8 @@ pub(super) fn commit_on(id: &str, base: i64, head: Head) -> Commit {
     }
 }
 
-/// Adds edits and their history entry to a commit; returns the entry's ID and the stored size of the edits. `names`
-/// is the zone's size before.
+/// Adds edits and their history entry to a commit, and enforces the zone's size limits. Returns the entry's
+/// ID and the stored size of the edits.
 pub(super) fn add_edits(
     commit: &mut Commit,
     editor: &Editor,
@@ -118,14 +118,15 @@ pub(super) fn add_edits(
 }
 
 impl App {
-    /// The zone with every change that Chainfire has acknowledged.
+    /// Returns the zone with every change that Chainfire has acknowledged.
     pub(super) async fn latest(&self, zone: &PrimaryZone) -> Result<Arc<PrimaryZone>, ApiError> {
         let head = self.store.get(primary::head_key(&zone.id)).await;
         let revision = head.map_err(store_error)?.ok_or(Denied::Invisible)?.mod_revision;
         self.at_revision(&zone.id, revision).await
     }
 
-    /// The zone at a revision of its head, or a later one.
+    /// Returns the zone at the given revision of its head or a later one, and waits for this server to load
+    /// it if necessary.
     pub(super) async fn at_revision(&self, id: &str, revision: i64) -> Result<Arc<PrimaryZone>, ApiError> {
         let local = || {
             self.primaries
@@ -196,7 +197,8 @@ impl App {
         for name in names {
             gate.open(&reference, name, Some(zone.head.project))?;
         }
-        // An edit of the apex may test or set the serial, and FlashDNS's own edits are exempt from the quota.
+        // Two kinds of change bypass group commit: an edit of the apex, which may test or set the serial, and
+        // FlashDNS's own edits, which are exempt from the quota.
         if !names.contains(&zone.head.name)
             && !editor.is_system()
             && let Some(done) = self.change_in_batch(zone, Change { editor, names, edit }).await
@@ -221,7 +223,8 @@ impl App {
         }
     }
 
-    /// Also returns the revision of the change, if there was one.
+    /// Replaces all records of a primary zone in one commit. Also returns the revision of the change, if
+    /// there was one.
     pub(super) async fn replace_primary(
         &self,
         editor: &Editor,
@@ -262,8 +265,8 @@ impl App {
         }
     }
 
-    /// Changes a zone's head, and returns the zone as it is served then. With `guards_names`, no other zone is created or
-    /// changes its visibility between `edit` and the commit.
+    /// Changes a zone's head, and returns the zone as it is served afterwards. With `guards_names`, the
+    /// commit is retried if another zone is created or changes its visibility between `edit` and the commit.
     pub(super) async fn change_head(
         &self,
         zone: &PrimaryZone,

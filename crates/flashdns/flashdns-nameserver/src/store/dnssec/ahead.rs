@@ -1,4 +1,5 @@
-//! The task that signs zones ahead of their queries and transfers. It takes at most one core, and zones take turns on it.
+//! The task that signs zones in advance of queries and transfers. It uses at most one core, which the zones
+//! share round-robin.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -19,16 +20,18 @@ use crate::{
     store::{inputs::TreeId, primary::PrimaryZones},
 };
 
-/// How long one zone is signed before the next has its turn.
+/// How long one zone is signed before the task moves on to the next.
 const TURN: Duration = Duration::from_millis(50);
-/// Changes within this time are signed together.
+/// Delay after an idle period, so that a burst of changes is signed together.
 const GATHER: Duration = Duration::from_millis(20);
 
-/// Memory for the signatures of one project's zones, or the built-in ones: about 1.5 million names with P-256.
+/// Memory limit for the cached signatures of one project's zones, or of the built-in zones: about 1.5 million
+/// names with P-256.
 const MAX_PROJECT_BYTES: usize = 1 << 30;
 const MAX_SERVER_BYTES: usize = 4 << 30;
 
-/// The memory that kept signatures take.
+/// Accounts for the memory of cached signatures per tree, per project (`None` for the built-in zones) and in
+/// total.
 #[derive(Default)]
 struct Memory {
     trees: HashMap<TreeId, (Option<ProjectId>, Progress)>,
@@ -37,6 +40,7 @@ struct Memory {
 }
 
 impl Memory {
+    /// Removes a tree from the accounting, and returns its last progress.
     fn release(&mut self, id: &TreeId) -> Option<Progress> {
         let (project, progress) = self.trees.remove(id)?;
         self.total -= progress.bytes;
@@ -45,7 +49,8 @@ impl Memory {
         Some(progress)
     }
 
-    /// Gives a tree its turn. Returns the number of names that are left for the next.
+    /// Signs a tree for one time slice. Returns the number of names that remain to be signed, or 0 if the
+    /// memory limit is reached.
     async fn sign(&mut self, shared: &ServerContext, id: &TreeId) -> Result<usize, TaskError> {
         let before = self.release(id).unwrap_or_default();
         let Some(tree) = id.load(shared).filter(Snapshot::has_signing_keys) else {
@@ -58,7 +63,8 @@ impl Memory {
             .saturating_sub(*used)
             .min(MAX_SERVER_BYTES.saturating_sub(self.total));
         let progress = tokio::task::spawn_blocking(move || {
-            // Finding the changed names does not count, or a large zone might never get to sign.
+            // The time slice starts only after the changed names have been found. Otherwise a large zone
+            // might never get to sign.
             let begun = std::cell::OnceCell::new();
             tree.sign_ahead(room, &|| begun.get_or_init(Instant::now).elapsed() > TURN)
         })
@@ -76,11 +82,11 @@ impl Memory {
     }
 }
 
-/// The trees that wait for their turn.
+/// The trees that are waiting to be signed.
 #[derive(Default)]
 struct Queue {
     order: VecDeque<TreeId>,
-    /// How many names each has left, as far as known.
+    /// The last known number of unsigned names in each tree.
     left: HashMap<TreeId, usize>,
     total: usize,
 }
@@ -101,7 +107,7 @@ impl Queue {
     }
 }
 
-/// Runs until the stop. `changes` moves with every new snapshot.
+/// Runs until shutdown. `changes` signals each new snapshot.
 #[hearth_service::boxed]
 pub async fn run(
     shared: SyncArc<ServerContext>,

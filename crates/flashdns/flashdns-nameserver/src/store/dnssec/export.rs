@@ -1,4 +1,4 @@
-//! A zone's keys as BIND's key files, which Knot and PowerDNS import too.
+//! Exports a zone's keys as BIND key files, which Knot and PowerDNS can also import.
 
 use flashdns_client::dnssec::ExportedKey;
 use flashdns_core::{
@@ -14,7 +14,7 @@ use time::{OffsetDateTime, macros::format_description};
 
 use super::{DnssecError, StoredZone};
 
-/// The timing metadata that makes another signer use a key as it is used here.
+/// Returns the timing metadata that makes another signer treat the key as FlashDNS does.
 fn timing(state: &Keys, key: &Key) -> Option<String> {
     let since = OffsetDateTime::from_unix_timestamp(key.since_s.try_into().ok()?).ok()?;
     let since = since

@@ -11,17 +11,17 @@ use hearth_seal::Sealer;
 
 use super::{DnssecError, StoredKey, StoredPhase, StoredZone, VERSION, pair::Pair};
 
-/// Keys of one zone. Their DNSKEY set must fit in a response.
+/// Maximum number of keys in a zone. Its DNSKEY set must fit in a response.
 pub const MAX_KEYS: usize = 16;
 
 /// A key from another server.
 #[derive(Debug)]
 pub struct ForeignKey {
-    /// Data of its DNSKEY record.
+    /// The RDATA of the key's DNSKEY record.
     pub dnskey: Box<[u8]>,
-    /// `None`: the key is only published.
+    /// The private key. Without it, the key is published but cannot sign.
     pub pair: Option<Pair>,
-    /// It did not sign on the other server.
+    /// Whether the key was not signing on the other server.
     pub is_inactive: bool,
 }
 
@@ -47,7 +47,7 @@ pub enum ImportError {
 }
 
 impl StoredZone {
-    /// A key set that [`Self::import`] has yet to fill.
+    /// Returns an empty key set, to be filled by [`Self::import`].
     pub fn empty(now_s: u64) -> Self {
         Self {
             version: VERSION,
@@ -118,8 +118,8 @@ impl StoredZone {
         Ok(())
     }
 
-    /// Resolvers already know an imported key, so it may sign at once. A retired key stays published for as long as its
-    /// signatures may be cached.
+    /// Returns the initial phase of an imported key. Resolvers already know the key, so it may sign at once.
+    /// A retired key stays published for as long as its signatures may be cached.
     fn phase_for(&self, key: &ForeignKey, role: Role) -> StoredPhase {
         let is_signing = |known: &StoredKey| known.role() == Role::Zsk && known.phase() == Phase::Active;
         match role {

@@ -3,8 +3,9 @@
 //! ```text
 //! /flashdns/v1/dnssec/ZONE   JSON: keys with their phases, private parts sealed (StoredZone)
 //! ```
-//! A primary zone has the same record in its head. A zone with such an entry is signed. If the entry is unusable (another seal key, a newer version, corruption), queries with
-//! the DO bit get SERVFAIL, never an unsigned answer.
+//! A primary zone stores the same record in its head. A zone is signed if it has such a record. If the record
+//! is unusable (a different seal key, a newer version, corruption), queries with the DO bit get SERVFAIL,
+//! never an unsigned answer.
 
 pub mod ahead;
 mod algorithm;
@@ -36,12 +37,12 @@ use algorithm::StoredRollover;
 use pair::Pair;
 pub(crate) use signer::Cache;
 
-/// Keys begin with this.
+/// Key prefix of the DNSSEC key sets in Chainfire.
 pub(crate) const PREFIX: &str = "/flashdns/v1/dnssec/";
-/// The version of [`StoredZone`] that is written. Version 1 only lacks fields and values.
+/// The version of [`StoredZone`] that is written. Version 1 is a subset of it.
 const VERSION: u32 = 2;
 const FORMAT: Format = Format::new("the DNSSEC key set", VERSION);
-/// Keys made until one has a tag of its own.
+/// Maximum number of attempts to generate a key whose tag is unique in the zone.
 const ATTEMPTS: usize = 16;
 
 /// Why a zone cannot be signed.
@@ -91,12 +92,13 @@ struct StoredKey {
     tag: u16,
     role: StoredRole,
     phase: StoredPhase,
+    /// When the key entered its phase, in Unix seconds.
     since_s: u64,
-    /// As in the DNSKEY record, in hexadecimal digits.
+    /// The public key in DNSKEY format, hex-encoded.
     public: String,
-    /// Sealed, in hexadecimal digits. Empty: the key is only published.
+    /// The sealed private key, hex-encoded. Empty for a key that is published but cannot sign.
     private: String,
-    /// Present: `private` is PKCS #8. Absent: it is the scalar of a P-256 key.
+    /// If present, `private` is in PKCS #8 format. If absent, `private` is the scalar of a P-256 key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     algorithm: Option<u8>,
 }
@@ -105,24 +107,26 @@ struct StoredKey {
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 enum StoredDenial {
     Nsec,
-    /// The salt is in hexadecimal digits.
+    /// The salt is hex-encoded.
     Nsec3 {
         iterations: u16,
         salt: String,
     },
 }
 
+/// Progress of turning off DNSSEC for a zone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct StoredLeaving {
+    /// When the DS record was removed from the parent zone, in Unix seconds; `None` until then.
     #[serde(default)]
     ds_gone_s: Option<u64>,
 }
 
-/// The data of a key's DNSKEY, and of its DS.
+/// The RDATA of a key's DNSKEY record and of its DS record.
 type Shown = (Box<[u8]>, Box<[u8]>);
 
-/// A signed zone as it is stored.
+/// The stored key set and signing parameters of a zone.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct StoredZone {
@@ -131,15 +135,17 @@ pub struct StoredZone {
     keys: Vec<StoredKey>,
     #[serde(default)]
     leaving: Option<StoredLeaving>,
-    /// Absent: compact denial.
+    /// `None` selects compact denial of existence.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     denial: Option<StoredDenial>,
-    /// Earlier releases cannot read the key set while this is present, so they never take its steps in the wrong order.
+    /// Earlier releases reject a key set that has this field, so they cannot run the rollover's steps in the
+    /// wrong order.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     algorithm_rollover: Option<StoredRollover>,
 }
 
-/// The signed zones by name. Records must be [validated](StoredZone::validated).
+/// Returns the table of key sets, keyed by zone name. Callers must [validate](StoredZone::validated) the
+/// records that they read.
 pub fn table(client: &Client) -> Table<StoredZone> {
     Table::new(client, PREFIX).versioned(FORMAT, "version")
 }
@@ -148,14 +154,15 @@ pub fn key(zone: &DnsName) -> String {
     format!("{PREFIX}{zone}")
 }
 
-/// The zone of an entry.
+/// Returns the zone that a Chainfire key names. Only the canonical spelling is accepted.
 pub(crate) fn parse_key(key: &[u8]) -> Option<DnsName> {
     let text = std::str::from_utf8(key).ok()?;
     let zone: DnsName = text.strip_prefix(PREFIX)?.parse().ok()?;
     (self::key(&zone) == text).then_some(zone)
 }
 
-/// What a private key is sealed for: it cannot be moved to another zone or key.
+/// Returns the purpose string that a private key is sealed with. It prevents the ciphertext from being moved
+/// to another zone or key.
 fn purpose(zone: &DnsName, tag: u16) -> String {
     format!("flashdns dnssec {zone} {tag}")
 }
@@ -223,7 +230,7 @@ impl StoredKey {
 
     fn make(zone: &DnsName, role: Role, algorithm: u8, sealer: &Sealer) -> Result<Self, DnssecError> {
         let pair = Pair::generate(algorithm).ok_or(DnssecError::Randomness)?;
-        // The first version of the format is kept for the keys that it can hold.
+        // P-256 keys keep the representation of format version 1: a bare scalar and no algorithm field.
         let algorithm = Some(algorithm).filter(|algorithm| *algorithm != ALGORITHM);
         let secret = if algorithm.is_some() {
             pair.to_pkcs8()
@@ -234,6 +241,7 @@ impl StoredKey {
         Self::new(zone, role, algorithm, &pair.public(), Some(&secret), sealer)
     }
 
+    /// Unseals the private key and checks that it matches the public key.
     fn pair(&self, zone: &DnsName, sealer: &Sealer) -> Result<Pair, DnssecError> {
         let sealed = record::unhex(&self.private).ok_or(DnssecError::Sealed(self.tag))?;
         let secret = sealer.open(purpose(zone, self.tag).as_bytes(), &sealed);
@@ -242,6 +250,7 @@ impl StoredKey {
         let pair = match self.algorithm {
             Some(algorithm) => Pair::from_pkcs8(algorithm, &secret),
             None => {
+                // The leading 4 marks an uncompressed point; the DNSKEY format omits it.
                 let point = [&[4], &public[..]].concat();
                 let pair = EcdsaKeyPair::from_private_key_and_public_key(
                     &ECDSA_P256_SHA256_FIXED_SIGNING,
@@ -257,7 +266,7 @@ impl StoredKey {
 }
 
 impl StoredZone {
-    /// A zone that is signed from now on, with new keys.
+    /// Creates the key set of a newly signed zone, with a new KSK and ZSK.
     pub fn new(zone: &DnsName, sealer: &Sealer, now_s: u64) -> Result<Self, DnssecError> {
         let mut stored = Self::empty(now_s);
         let ksk = stored.add(zone, Role::Ksk, sealer)?;
@@ -266,7 +275,7 @@ impl StoredZone {
         Ok(stored)
     }
 
-    /// The algorithm of its keys; during an algorithm rollover, the new one.
+    /// Returns the algorithm of the zone's keys. During an algorithm rollover, this is the new algorithm.
     pub fn algorithm(&self) -> u8 {
         self.keys
             .last()
@@ -280,7 +289,7 @@ impl StoredZone {
             .any(|key| key.algorithm.unwrap_or(ALGORITHM) == algorithm)
     }
 
-    /// Since when the zone is signed.
+    /// Returns when signing was enabled, in Unix seconds.
     pub fn made_s(&self) -> u64 {
         self.made_s
     }
@@ -308,12 +317,12 @@ impl StoredZone {
         self.version = VERSION;
     }
 
-    /// Makes a key with a tag of its own; returns that.
+    /// Generates a key whose tag is unique in the zone, and returns the tag.
     pub fn add(&mut self, zone: &DnsName, role: Role, sealer: &Sealer) -> Result<u16, DnssecError> {
         self.add_with(zone, role, self.algorithm(), sealer)
     }
 
-    /// As [`Self::add`], with another algorithm.
+    /// Like [`Self::add`], but with an explicit algorithm.
     pub fn add_with(
         &mut self,
         zone: &DnsName,
@@ -350,7 +359,7 @@ impl StoredZone {
         Ok(serde_json::to_vec(self)?)
     }
 
-    /// Where the keys stand.
+    /// Returns the rollover state of the keys.
     pub fn keys(&self) -> Keys {
         let key = |key: &StoredKey| Key {
             tag: key.tag,
@@ -368,7 +377,7 @@ impl StoredZone {
         }
     }
 
-    /// Takes over where the keys stand; those that are no more go.
+    /// Stores a new rollover state, and removes the keys that it no longer contains.
     pub fn set(&mut self, keys: &Keys) {
         let find = |tag| keys.keys.iter().find(|key| key.tag == tag);
         self.keys.retain(|key| find(key.tag).is_some());
@@ -393,7 +402,7 @@ impl StoredZone {
         self.version = VERSION;
     }
 
-    /// The data of a key's DNSKEY, and of the DS that the parent would have for it.
+    /// Returns the RDATA of a key's DNSKEY record, and of the DS record that the parent zone needs for it.
     pub fn shown(&self, zone: &DnsName, tag: u16) -> Result<Shown, DnssecError> {
         let key = self.keys.iter().find(|key| key.tag == tag);
         let dnskey = key.ok_or(DnssecError::Key(tag))?.dnskey()?;
@@ -401,7 +410,7 @@ impl StoredZone {
         Ok((dnskey, ds))
     }
 
-    /// The zone with its keys unsealed.
+    /// Unseals the keys and builds the zone's signing configuration.
     pub fn zone(
         &self,
         zone: &DnsName,

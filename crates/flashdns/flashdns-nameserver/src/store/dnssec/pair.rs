@@ -59,7 +59,7 @@ fn curve(algorithm: u8) -> &'static EcdsaSigningAlgorithm {
 }
 
 impl From<EcdsaKeyPair> for Pair {
-    /// For a P-256 key.
+    /// Wraps a key pair, which must be on the P-256 curve.
     fn from(pair: EcdsaKeyPair) -> Self {
         Self {
             algorithm: ECDSAP256SHA256,
@@ -99,7 +99,7 @@ impl Pair {
         })
     }
 
-    /// The secret number of an ECDSA key.
+    /// Returns the private scalar of an ECDSA key.
     pub(crate) fn scalar(&self) -> Option<Vec<u8>> {
         let Inner::Ecdsa(pair) = &self.inner else {
             return None;
@@ -112,12 +112,12 @@ impl Pair {
         matches!(self.inner, Inner::Ecdsa(_))
     }
 
-    /// The key as the start of a `.private` file of BIND.
+    /// Formats the key as a BIND `.private` file, without timing metadata.
     pub(super) fn to_key_file(&self) -> Option<String> {
         let values = match &self.inner {
             Inner::Rsa(_) => rsa_numbers(&self.to_pkcs8()?)?,
             Inner::Ecdsa(_) => vec![("PrivateKey", self.scalar()?)],
-            // The seed ends the first version of PKCS #8 (RFC 8410, 7).
+            // In PKCS #8 v1, the seed is the last 32 bytes (RFC 8410, 7).
             Inner::Ed25519(_) => vec![("PrivateKey", self.to_pkcs8()?.last_chunk::<32>()?.to_vec())],
         };
         let name = Algorithm::from_number(self.algorithm)?
@@ -139,15 +139,15 @@ impl Pair {
         self.algorithm
     }
 
-    /// The public key as a DNSKEY record has it (RFC 3110, RFC 6605, RFC 8080).
+    /// Returns the public key in DNSKEY format (RFC 3110, RFC 6605, RFC 8080).
     pub fn public(&self) -> Vec<u8> {
         match &self.inner {
             Inner::Rsa(pair) => {
                 let PublicKeyComponents::<Vec<u8>> { n, e } = pair.public_key().into();
-                // The library takes no exponent that needs the long form of the length.
+                // aws-lc accepts no exponent that is large enough to need the three-byte length form.
                 [vec![u8::try_from(e.len()).unwrap_or(0)], e, n].concat()
             }
-            // Without the byte that marks an uncompressed point.
+            // Skip the byte that marks an uncompressed point.
             Inner::Ecdsa(pair) => pair.public_key().as_ref().iter().skip(1).copied().collect(),
             Inner::Ed25519(pair) => pair.public_key().as_ref().to_vec(),
         }
@@ -172,7 +172,7 @@ impl Pair {
     }
 }
 
-/// The contents of consecutive DER values.
+/// Iterates over the contents of consecutive DER values, without their tags and lengths.
 fn der_values(mut der: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         let (length, rest) = match der {
@@ -186,7 +186,8 @@ fn der_values(mut der: &[u8]) -> impl Iterator<Item = &[u8]> {
     })
 }
 
-/// The numbers of an RSA key that the library has encoded (RFC 5208, 5; RFC 8017, A.1.2), with BIND's names for them.
+/// Extracts the components of an RSA key from aws-lc's PKCS #8 encoding (RFC 5208, 5; RFC 8017, A.1.2),
+/// paired with BIND's field names.
 fn rsa_numbers(pkcs8: &[u8]) -> Option<Vec<(&'static str, Vec<u8>)>> {
     let key = der_values(der_values(pkcs8).next()?).nth(2)?;
     let mut numbers = der_values(der_values(key).next()?)
@@ -203,12 +204,13 @@ fn rsa_numbers(pkcs8: &[u8]) -> Option<Vec<(&'static str, Vec<u8>)>> {
 #[derive(Debug)]
 pub struct KeyFile {
     pub pair: Pair,
-    /// BIND's timing metadata says that the key does not sign at this time.
+    /// Whether BIND's timing metadata says that the key does not currently sign.
     pub is_inactive: bool,
 }
 
 impl KeyFile {
-    /// Reads a file. A PEM file does not say which hash an RSA key uses, so `algorithm` does; the default is SHA-256.
+    /// Parses a key file. A PEM file does not specify the hash of an RSA key, so `algorithm` selects it; the
+    /// default is SHA-256.
     pub fn read(text: &str, algorithm: Option<u8>, now_s: u64) -> Result<Self, KeyFileError> {
         let text = text.trim_start_matches('\u{feff}');
         if let Some((_, rest)) = text.split_once("-----BEGIN PRIVATE KEY-----") {
@@ -249,7 +251,7 @@ fn base64(text: &str) -> Option<Vec<u8>> {
     STANDARD.decode(text.split_whitespace().collect::<String>()).ok()
 }
 
-/// Reads `YYYYMMDDHHMMSS`.
+/// Parses a UTC time in the form `YYYYMMDDHHMMSS`.
 fn unix_time(text: &str) -> Option<u64> {
     let field = |at: usize, digits: usize| text.get(at..at + digits)?.parse::<u8>().ok();
     let month = time::Month::try_from(field(4, 2)?).ok()?;

@@ -13,12 +13,12 @@ use hearth_service::tasks::{TaskError, Tasks, chain};
 use crate::clock::Clock;
 use crate::store::dnssec::{DnssecError, PREFIX, StoredZone, key, parse_key};
 
-/// How often a server looks: keys live for days.
+/// How often each server checks for due steps. Keys live for days, so a minute is precise enough.
 const LOOK: Duration = Duration::from_secs(60);
-/// Steps carried out at one look; what is left is done at the next.
+/// Maximum number of steps per zone and poll. The rest run at the next poll.
 const MAX_STEPS: usize = 8;
 
-/// Looks after the keys until the stop.
+/// Advances key rollovers until shutdown.
 #[hearth_service::boxed]
 pub async fn run(
     client: Client,
@@ -40,7 +40,7 @@ pub async fn run(
     }
 }
 
-/// Carries out what is due in all zones now.
+/// Applies the due rollover steps in all zones.
 pub(crate) async fn look(
     client: &Client,
     sealer: &Sealer,
@@ -48,7 +48,7 @@ pub(crate) async fn look(
     timing: &Timing,
 ) -> Result<(), TaskError> {
     for kv in client.list(PREFIX).await?.kvs {
-        // What cannot be read is told by the watch; it is not touched.
+        // Skip unreadable entries. The watch reports them.
         let (Some(zone), Ok(mut stored)) = (parse_key(&kv.key), StoredZone::parse(&kv.value)) else {
             continue;
         };
@@ -60,18 +60,19 @@ pub(crate) async fn look(
             Change::Delete => Op::delete(key(&zone)),
         };
         let unchanged = Compare::mod_revision(key(&zone)).equal(kv.mod_revision);
-        // Losing the race is fine: the winner did the same.
+        // A failed comparison is harmless: another server applied the same step, or the next poll does.
         client.txn(Txn::new().when([unchanged]).then([op])).await?;
     }
     Ok(())
 }
 
+/// How the stored key set must be written after [`advance`].
 pub enum Change {
     Put,
     Delete,
 }
 
-/// Carries out what is due in one zone. `None`: nothing is.
+/// Applies the due rollover steps of one zone to `stored`. Returns `None` if no step is due.
 pub fn advance(
     zone: &DnsName,
     stored: &mut StoredZone,

@@ -1,8 +1,9 @@
-//! Signatures with one key, and the ones that were made before.
+//! Online signing with one key, and a cache of recent signatures.
 //!
-//! A signature is found again under a digest of everything that it depends on, so none is ever wrong; the cache only has
-//! to be bounded. It has two generations: when the newer is full it becomes the older, and what is asked for again moves
-//! over. Names that nobody asks for twice push out nothing that is asked for often.
+//! The cache key is a digest of everything that a signature depends on, so entries never become stale; the
+//! cache only has to be bounded. It has two generations. When the newer one is full it replaces the older
+//! one, and a hit in the older one promotes the entry. Names that are queried only once therefore do not
+//! evict frequently used signatures.
 
 use std::{
     collections::HashMap,
@@ -17,18 +18,19 @@ use flashdns_ecdsa::SigningKey;
 use super::pair::Pair;
 use crate::metrics::Metrics;
 
-/// Parts of the cache, each with its own lock.
+/// Number of cache shards, each with its own lock.
 const PARTS: usize = 16;
-/// Signatures in each generation of a part: 64 thousand in all, about 8 MiB with P-256.
+/// Maximum number of signatures in one generation of a shard: 64 thousand in total, about 8 MiB with P-256.
 const MAX_SIGNATURES: usize = 2048;
 
-/// What a signature is found under.
+/// Truncated SHA-256 digest of the signing mode, the key and the signed data.
 type Name = [u8; 16];
 type Generation = HashMap<Name, Vec<u8>>;
 
-/// Signatures that were made lately, of all zones and keys.
+/// Cache of recent signatures, shared by all zones and keys.
 #[derive(Clone)]
 pub struct Cache {
+    /// Each shard holds its newer and its older generation.
     parts: Arc<[Mutex<(Generation, Generation)>]>,
     metrics: Metrics,
 }
@@ -47,7 +49,7 @@ impl Cache {
         }
     }
 
-    /// What signs with a key.
+    /// Returns a signer for `pair` that uses this cache.
     pub fn signer(&self, pair: Pair) -> Arc<dyn Signer> {
         Arc::new(Online {
             identity: [vec![pair.algorithm()], pair.public()].concat(),
@@ -80,6 +82,7 @@ impl Cache {
     }
 }
 
+/// Inserts into the newer generation, after rotating the generations if it is full.
 fn keep(newer: &mut Generation, older: &mut Generation, name: Name, signature: Vec<u8>) {
     if newer.len() >= MAX_SIGNATURES {
         *older = std::mem::take(newer);
@@ -89,9 +92,9 @@ fn keep(newer: &mut Generation, older: &mut Generation, name: Name, signature: V
 
 struct Online {
     pair: Pair,
-    /// The same ECDSA key, for RFC 6979.
+    /// The same ECDSA key, in the form that makes deterministic signatures (RFC 6979). Built on first use.
     deterministic: OnceLock<Option<SigningKey>>,
-    /// Algorithm and public key.
+    /// The algorithm and the public key, which identify this key in the cache.
     identity: Vec<u8>,
     cache: Cache,
 }
@@ -120,6 +123,8 @@ impl Signer for Online {
 }
 
 impl Online {
+    /// Returns the cached signature, or signs with `deterministic` if it is given and with the key pair
+    /// otherwise.
     fn cached(&self, data: &[u8], deterministic: Option<&SigningKey>) -> Option<Vec<u8>> {
         let mut context = Context::new(&SHA256);
         context.update(&[deterministic.is_some().into()]);
@@ -149,7 +154,8 @@ mod tests {
             let [one, other] = [(); 2].map(|()| {
                 let signer =
                     Cache::new(Metrics::default()).signer(Pair::from_pkcs8(algorithm, &der).unwrap());
-                // An online signature of the same data must not be taken for it.
+                // A cached randomized signature of the same data must not be returned in place of the
+                // deterministic one.
                 signer.sign(b"data").unwrap();
                 signer.sign_deterministically(b"data").unwrap()
             });
@@ -157,7 +163,7 @@ mod tests {
         }
     }
 
-    /// Appendix A.2.5.
+    /// Uses the test vector of RFC 6979, appendix A.2.5.
     #[test]
     fn signatures_are_those_of_rfc_6979() {
         let scalar = hex::decode("c9afa9d845ba75166b5c215767b1d6934e50c3db36e89b127b8a622b120f6721").unwrap();
@@ -184,7 +190,7 @@ mod tests {
             name[0] = u8::try_from(number % PARTS).unwrap();
             cache.keep(name, vec![0; 64]);
             if number % 1000 == 0 {
-                // Made anew each time it would be other bytes.
+                // ECDSA signing is randomized, so equal bytes prove a cache hit.
                 assert_eq!(signer.sign(b"often").unwrap(), often);
             }
         }

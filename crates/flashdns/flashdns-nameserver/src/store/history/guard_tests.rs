@@ -1,4 +1,4 @@
-//! How much of each zone's history is kept.
+//! Tests the retention of each zone's change history.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! Each check that keeps a primary zone's stored records whole.
+//! Tests the checks that protect a primary zone's stored records from loss.
 
 use chainfire_client::{Client, Compare, Op, Txn};
 
@@ -8,7 +8,7 @@ use super::*;
 const ZONE: &str = "zone";
 const HOUR_MS: u64 = 3_600_000;
 
-/// The zone's head and its revision, or those of a new zone.
+/// Returns the zone's head and its revision, or a new head and 0 if the zone does not exist.
 async fn head(client: &Client) -> (Head, i64) {
     if let Some(kv) = client.get(head_key(ZONE)).await.unwrap() {
         return (Head::parse(&kv.value).unwrap(), kv.mod_revision);
@@ -20,7 +20,7 @@ async fn head(client: &Client) -> (Head, i64) {
     (Head::new("example.".parse().unwrap(), project, 1, 1, 1), 0)
 }
 
-/// Adds a row to the zone as it is now.
+/// Returns a commit that adds one row on top of the zone's current head.
 async fn adding(client: &Client, name: &'static str) -> Commit {
     let (head, base) = head(client).await;
     let rows = [(name.into(), "data".into())].into();
@@ -67,7 +67,7 @@ async fn a_change_needs_the_head_that_it_has_read_and_all_records_that_it_merges
     check_staged_parts(client).await;
 }
 
-/// The zone has the names `a` and `b`.
+/// Checks commits whose run has several parts. Expects the zone to have the names `a` and `b`.
 async fn check_staged_parts(client: &Client) {
     // The large row fills a part, which is written before the head.
     let of_two_parts = async || {

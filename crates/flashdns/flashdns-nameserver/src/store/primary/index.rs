@@ -1,5 +1,5 @@
-//! All primary zones, by ID, name and project. Clones share what has not changed, so the cost of publishing a change does not
-//! depend on the number of zones.
+//! Index of all primary zones by ID, name and project. It uses persistent maps, so the cost of publishing a
+//! change does not depend on the number of zones.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use imbl::{OrdMap, OrdSet};
 use super::{Head, PrimaryZone};
 use crate::store::{maps, policy::Policy};
 
-/// Totals over some zones.
+/// Resource usage of a set of zones.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Usage {
     pub zones: usize,
@@ -21,6 +21,7 @@ pub struct Usage {
 }
 
 impl Usage {
+    /// Subtracts the old version of a zone and adds the new one.
     fn replace(&mut self, old: Option<&PrimaryZone>, new: Option<&PrimaryZone>) {
         let adjust = |total: &mut usize, of: fn(&PrimaryZone) -> usize| {
             *total = *total + new.map_or(0, of) - old.map_or(0, of);
@@ -32,6 +33,7 @@ impl Usage {
     }
 }
 
+/// A project's usage, and the IDs of its zones and of its catalog zones.
 #[derive(Clone, Debug, Default)]
 struct Project {
     usage: Usage,
@@ -39,7 +41,7 @@ struct Project {
     catalogs: OrdSet<String>,
 }
 
-/// A zone before and after a change; `None` where it does not exist.
+/// A zone before and after a change; `None` if it does not exist at that point.
 pub(crate) type Versions<'a> = (Option<&'a Arc<PrimaryZone>>, Option<&'a Arc<PrimaryZone>>);
 
 /// All primary zones that this server serves.
@@ -47,12 +49,12 @@ pub(crate) type Versions<'a> = (Option<&'a Arc<PrimaryZone>>, Option<&'a Arc<Pri
 pub struct PrimaryZones {
     /// Chainfire's cluster ID.
     pub cluster: u64,
-    /// Moves when a VM or floating IP changes, which names may follow.
+    /// Changes whenever a VM or floating IP changes, because names may follow their addresses.
     pub hosts_revision: i64,
     pub by_id: OrdMap<String, Arc<PrimaryZone>>,
-    /// IDs of the zones that exist but cannot be loaded, with their names if they ever were.
+    /// IDs of the zones that exist but cannot be loaded, each with its name if the zone was loaded before.
     pub unreadable: OrdMap<String, Option<DnsName>>,
-    /// IDs by [`DnsName::sort_key`].
+    /// Zone IDs by [`DnsName::sort_key`].
     by_name: OrdMap<Vec<u8>, Vec<String>>,
     by_project: OrdMap<ProjectId, Project>,
     pub(crate) total: Usage,
@@ -110,7 +112,7 @@ impl PrimaryZones {
         self.by_id.values()
     }
 
-    /// The zones of a name: at most one that is public, and one private zone for each project.
+    /// Returns the zones with this name: at most one public zone, and one private zone per project.
     pub fn named<'a>(&'a self, name: &DnsName) -> impl Iterator<Item = &'a Arc<PrimaryZone>> + use<'a> {
         self.by_name
             .get(&name.sort_key())
@@ -119,7 +121,7 @@ impl PrimaryZones {
             .filter_map(|id| self.by_id.get(id))
     }
 
-    /// The zone of a name that is not private.
+    /// Returns the zone with this name that is not private.
     pub fn public(&self, name: &DnsName) -> Option<&Arc<PrimaryZone>> {
         self.named(name).find(|zone| !zone.is_private())
     }
@@ -168,7 +170,7 @@ impl PrimaryZones {
         std::iter::once(zone.policy()).chain(self.catalogs_of(zone).map(|catalog| catalog.policy()))
     }
 
-    /// The zones that differ from an earlier clone.
+    /// Returns the zones that differ from `old`, an earlier clone of this index.
     pub fn changes_since<'a>(&'a self, old: &'a Self) -> Vec<Versions<'a>> {
         maps::changes(&old.by_id, &self.by_id)
             .into_iter()
@@ -177,7 +179,7 @@ impl PrimaryZones {
     }
 }
 
-/// A version never changes, so it equals only itself.
+/// A version is immutable, so versions are compared by identity.
 impl PartialEq for PrimaryZone {
     fn eq(&self, other: &Self) -> bool {
         std::ptr::eq(self, other)
@@ -189,7 +191,8 @@ impl PrimaryZone {
         self.options().producer().is_some()
     }
 
-    /// Whether the cluster's secondaries may have it. They may be resolvers too, so an administrator must have approved it.
+    /// Returns whether the cluster's secondaries may transfer this zone. They may also be resolvers, so an
+    /// administrator must have approved the zone.
     pub(crate) fn is_for_cluster_secondaries(&self) -> bool {
         self.served.audience >= Audience::Recursive && !self.is_catalog()
     }

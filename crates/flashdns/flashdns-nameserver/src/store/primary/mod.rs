@@ -1,4 +1,5 @@
-//! Projects' primary zones in Chainfire: a head that names immutable runs of records.
+//! Storage of projects' primary zones in Chainfire. Like an LSM tree, a zone consists of immutable *runs* of
+//! records, and a mutable *head* that lists them.
 //!
 //! ```text
 //! /flashdns/v1/primaries/ID          JSON (Head): name, owner, options, serial, DNSSEC keys, and the runs, oldest first
@@ -6,9 +7,10 @@
 //! /flashdns/registry/v1              empty: guards the check that zone names do not conflict
 //! /flashdns/serials/v1/PROJECT/NAME  decimal: the last serial of a deleted zone
 //! ```
-//! A change writes a new run, in as many requests as it takes, and then swaps the head in one transaction. So a change of any
-//! size is atomic within Chainfire's limits, and the serial is the same on every server. A new run absorbs the runs before it
-//! that are not much larger, which keeps their number logarithmic (see `write`).
+//! A change writes a new run, in as many requests as it needs, and then swaps the head in one transaction. A
+//! change of any size is therefore atomic within Chainfire's limits, and the serial is the same on every
+//! server. A new run absorbs the preceding runs that are not much larger, which keeps their number
+//! logarithmic (see `write`).
 
 mod index;
 mod reload;
@@ -41,10 +43,11 @@ pub(crate) const HEADS: &str = "/flashdns/v1/primaries/";
 pub(crate) const RUNS: &str = "/flashdns/v1/runs/";
 pub const REGISTRY: &str = "/flashdns/registry/v1";
 const SERIALS: &str = "/flashdns/serials/v1/";
-/// The version that is written. In version 1, no name follows a floating IP.
+/// The format version that is written. Version 1 has no names that follow a floating IP.
 const VERSION: u32 = 2;
 const FORMAT: Format = Format::new("the primary zone", VERSION);
-/// How far the serial jumps after Chainfire is restored from a backup, to pass the changes that were lost.
+/// How far the serial jumps after Chainfire is restored from a backup, so that it exceeds the serials of the
+/// lost changes.
 const RESTORE_JUMP: u64 = 1_000_000;
 
 /// Why a primary zone cannot be read or written.
@@ -72,7 +75,7 @@ pub enum PrimaryError {
     Store(#[from] chainfire_client::Error),
 }
 
-/// An immutable list of names with their data.
+/// Describes a run: an immutable list of names with their data, stored under `parts` keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Run {
@@ -81,7 +84,7 @@ pub struct Run {
     pub bytes: usize,
 }
 
-/// Everything about a primary zone but its records.
+/// The metadata of a primary zone: everything except its records.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Head {
@@ -90,14 +93,15 @@ pub struct Head {
     pub name: DnsName,
     pub project: ProjectId,
     pub project_name: Name,
-    /// Never falls. The SOA has its low 32 bits.
+    /// The zone's serial, which never decreases. The SOA contains its low 32 bits.
     pub serial: u64,
-    /// When the serial last rose, in Unix seconds.
+    /// When the serial was last increased, in Unix seconds.
     pub changed_s: u64,
-    /// Chainfire's cluster ID at that time. A restore changes it.
+    /// Chainfire's cluster ID when the serial was last increased. A restore changes the ID.
     pub cluster: u64,
     pub options: ZoneOptions,
-    /// Owners of the keys that `options` names. A key that someone else creates under such a name does not count.
+    /// Owners of the TSIG keys that `options` names. A key of the same name with a different owner grants no
+    /// access.
     pub key_owners: Vec<Subject>,
     pub dnssec: Option<StoredZone>,
     pub runs: Vec<Run>,
@@ -129,7 +133,8 @@ impl Head {
         flashdns_core::serial::from_revision(self.serial)
     }
 
-    /// Raises the serial: to `wanted`, which the caller has checked, or else by one.
+    /// Increases the serial to the requested value, which the caller has validated, or else by one. After a
+    /// restore of Chainfire, the increase is at least `RESTORE_JUMP`.
     pub fn advance(&mut self, wanted: Option<u32>, cluster: u64, now_s: u64) {
         let step = wanted.map_or(1, |wanted| wanted.wrapping_sub(self.soa_serial()));
         let least = if cluster == self.cluster { 1 } else { RESTORE_JUMP };
@@ -139,12 +144,12 @@ impl Head {
         self.mark_rendered();
     }
 
-    /// Where the serial is remembered when the zone is deleted.
+    /// Returns the key that stores the zone's last serial after the zone is deleted.
     pub fn serial_key(&self) -> String {
         format!("{}{}", serials_prefix(self.project), self.name)
     }
 
-    /// Stored bytes of the zone's records, including those that later runs override.
+    /// Returns the stored size of the zone's records, including those that later runs override.
     pub fn stored_bytes(&self) -> usize {
         self.runs.iter().map(|run| run.bytes).sum()
     }
@@ -158,12 +163,12 @@ pub fn head_key(id: &str) -> String {
     format!("{HEADS}{id}")
 }
 
-/// The zone ID in the key of a head.
+/// Returns the zone ID in the key of a head.
 pub(crate) fn parse_head_key(key: &[u8]) -> Option<&str> {
     std::str::from_utf8(key).ok()?.strip_prefix(HEADS)
 }
 
-/// Whether a key is a head or a part of a run.
+/// Returns whether the key is that of a head or of a run's part.
 pub(crate) fn is_key(key: &[u8]) -> bool {
     key.starts_with(HEADS.as_bytes()) || key.starts_with(RUNS.as_bytes())
 }
@@ -176,7 +181,7 @@ fn run_prefix(id: &str, run: &str) -> String {
     format!("{RUNS}{id}/{run}/")
 }
 
-/// An ID for a zone or a run: milliseconds since 1970, then random bytes, in hexadecimal.
+/// Generates an ID for a zone or a run: the Unix time in milliseconds followed by random bytes, hex-encoded.
 pub fn new_id() -> Result<String, PrimaryError> {
     let mut random = [0; 6];
     rand::fill(&mut random).map_err(|_| PrimaryError::Randomness)?;
@@ -211,7 +216,7 @@ mod tests {
         assert_eq!(head.soa_serial(), 2_027_122_502);
     }
 
-    /// Otherwise each new member would cause a pass over all others.
+    /// Otherwise each new catalog member would trigger a pass over all other members.
     #[test]
     fn a_new_serial_does_not_change_a_catalogs_distribution() {
         let old = head(1);

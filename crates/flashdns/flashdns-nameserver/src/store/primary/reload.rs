@@ -1,4 +1,4 @@
-//! Brings a dry run's own copy of the zones up to date, as the watch does for the served one.
+//! Updates a dry run's private copy of the zones, as the watch does for the served zones.
 
 use std::sync::Arc;
 
@@ -13,7 +13,8 @@ use crate::store::{
 };
 
 impl PrimaryZones {
-    /// Reads the zone again if `key` is its head. `is_in_order`: that head follows the one that was loaded before.
+    /// Reloads a zone from Chainfire if `key` is its head. `is_in_order` states that this head directly
+    /// follows the one that was last loaded.
     #[hearth_service::boxed]
     pub async fn reload(
         &mut self,

@@ -9,10 +9,11 @@ use prost::Message;
 use super::PrimaryError;
 use crate::{model::NameData, store::record::Extras};
 
-/// A part is closed when it has this many bytes. With one more name it still fits in a request to Chainfire.
+/// A part is closed once it reaches this size. It may exceed the size by one name and still fits in a request
+/// to Chainfire.
 const PART_BYTES: usize = 256 << 10;
 
-/// Encoded data by name, without the zone's name at its end. Empty data deletes the name.
+/// Maps each name, in wire format and relative to the apex, to its encoded data. Empty data is a tombstone.
 pub type Rows = BTreeMap<Bytes, Bytes>;
 
 #[derive(Message)]
@@ -91,7 +92,7 @@ pub(super) fn decode(apex: &DnsName, name: &[u8], data: &[u8]) -> Result<(DnsNam
     Ok((DnsName::from_wire(&[name, apex.wire()].concat())?, data))
 }
 
-/// The names and data in a part.
+/// Decodes a part into its rows of relative name and encoded data.
 pub(super) fn read_part(part: Bytes) -> Result<impl Iterator<Item = (Bytes, Bytes)>, PrimaryError> {
     Ok(Part::decode(part)?
         .rows
@@ -99,16 +100,17 @@ pub(super) fn read_part(part: Bytes) -> Result<impl Iterator<Item = (Bytes, Byte
         .map(|row| (row.name, row.data)))
 }
 
-/// Bytes that rows take in their parts, roughly.
+/// Returns the approximate encoded size of the rows.
 pub fn size(rows: &Rows) -> usize {
     rows.iter().map(|(name, data)| name.len() + data.len() + 6).sum()
 }
 
-/// Cuts rows into parts.
+/// Splits rows into encoded parts.
 pub(super) fn parts(rows: Rows) -> Vec<Vec<u8>> {
     let mut parts = Vec::new();
     let mut open = Vec::new();
     for (name, data) in rows {
+        // Field 1 is `Part::rows`, so the concatenated fields form a valid `Part`.
         prost::encoding::message::encode(1, &Row { name, data }, &mut open);
         if open.len() >= PART_BYTES {
             parts.push(std::mem::take(&mut open));

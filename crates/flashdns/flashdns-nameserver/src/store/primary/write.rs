@@ -1,4 +1,8 @@
 //! Commits a change of a primary zone, and removes the runs of changes that never committed.
+//!
+//! The compare-and-swap of the head is the commit point. The same transaction writes the new run's last part
+//! and deletes the absorbed runs, so a head never refers to an incomplete run. A crash before that point
+//! leaves only unreferenced parts, which [`remove_orphans`] deletes.
 
 use std::collections::BTreeSet;
 
@@ -12,10 +16,10 @@ use super::{
 
 /// A run up to this size is always absorbed by the next one.
 const SMALL_RUN: usize = 1024;
-/// A run that no head names is removed at this age, in milliseconds. No change takes that long.
+/// Age at which a run that no head refers to is deleted. No commit takes that long.
 const ORPHAN_AGE_MS: u64 = 3_600_000;
 
-/// A new state of a zone.
+/// A change to a zone, which is applied atomically.
 #[derive(Debug)]
 pub struct Commit {
     pub id: String,
@@ -24,17 +28,17 @@ pub struct Commit {
     pub head: Head,
     /// The names that change.
     pub rows: Rows,
-    /// Runs that need not be read from Chainfire, by ID.
+    /// Cached contents of single-part runs, by run ID, which saves reading them from Chainfire.
     pub known_runs: Vec<(String, bytes::Bytes)>,
-    /// Merge all runs, which frees the space of deleted records.
+    /// Whether to merge all runs, which frees the space of deleted records.
     pub compact: bool,
-    /// More conditions and operations of the same transaction.
+    /// Additional conditions (`when`) and operations (`then`) for the same transaction.
     pub when: Vec<Compare>,
     pub then: Vec<Op>,
 }
 
-/// Takes the runs off the end that a new run of `bytes` absorbs, newest first. Each run that stays is more than twice as
-/// large as the next.
+/// Removes and returns the trailing runs that a new run of size `bytes` absorbs, newest first. Each remaining
+/// run is more than twice as large as the next.
 fn take_absorbed(runs: &mut Vec<Run>, mut bytes: usize) -> Vec<Run> {
     let mut absorbed = Vec::new();
     while let Some(last) = runs.pop_if(|last| last.bytes <= SMALL_RUN.max(2 * bytes)) {
@@ -45,7 +49,8 @@ fn take_absorbed(runs: &mut Vec<Run>, mut bytes: usize) -> Vec<Run> {
 }
 
 impl Commit {
-    /// Returns the revision of the change. `None`: a condition failed, and nothing changed.
+    /// Commits the change and returns its revision. Returns `None`, and changes nothing, if a condition
+    /// failed or a concurrent change won.
     #[hearth_service::boxed]
     pub async fn run(mut self, client: &Client) -> Result<Option<i64>, PrimaryError> {
         let mut staged = None;
@@ -58,14 +63,14 @@ impl Commit {
         }
         let key = head_key(&self.id);
         self.when.push(Compare::mod_revision(&key).equal(self.base));
-        // Last, so that a watcher has the run when it sees the head.
+        // The head is written last, so that a watcher already has the run when it sees the head.
         self.then.push(Op::put(&key, serde_json::to_vec(&self.head)?));
         let txn = Txn::new().when(self.when).then(self.then);
         let done = client.txn(txn.otherwise(staged.map(Op::delete_prefix))).await?;
         Ok(done.succeeded.then_some(done.revision))
     }
 
-    /// Merges older runs into the rows. `false`: another change has removed one of them.
+    /// Merges older runs into the rows. Returns `false` if a concurrent change has removed one of those runs.
     async fn absorb(&mut self, client: &Client) -> Result<bool, PrimaryError> {
         let weight = if self.compact {
             self.head.stored_bytes()
@@ -94,13 +99,15 @@ impl Commit {
             }
             self.then.push(Op::delete_prefix(prefix));
         }
+        // The oldest run needs no tombstones, because there is nothing for it to override.
         if self.head.runs.is_empty() {
             self.rows.retain(|_, data| !data.is_empty());
         }
         Ok(true)
     }
 
-    /// Writes all parts but the last, which goes with the head. Returns the run's prefix if anything was written.
+    /// Writes all parts except the last, which is added to the head's transaction. Returns the run's prefix
+    /// if anything was written.
     pub(super) async fn stage(&mut self, client: &Client) -> Result<Option<String>, PrimaryError> {
         let bytes = run::size(&self.rows);
         let parts = run::parts(std::mem::take(&mut self.rows));
@@ -116,7 +123,7 @@ impl Commit {
             }
         }
         if count > 1 {
-            // Gone if the run was taken for an orphan meanwhile.
+            // Fail the commit if `remove_orphans` has deleted the staged parts in the meantime.
             self.when.push(Compare::exists(key(0)));
         }
         self.head.runs.push(Run {
@@ -128,7 +135,7 @@ impl Commit {
     }
 }
 
-/// Deletes old runs that no head names: their writer failed or was killed before it committed.
+/// Deletes old runs that no head refers to. Their writer failed or was killed before it committed.
 #[hearth_service::boxed]
 pub async fn remove_orphans(client: &Client, now_ms: u64) -> Result<(), chainfire_client::Error> {
     let request = RangeRequest {
@@ -147,13 +154,14 @@ pub async fn remove_orphans(client: &Client, now_ms: u64) -> Result<(), chainfir
     });
     for (zone, run) in runs.collect::<BTreeSet<_>>() {
         let found = client.get(head_key(zone)).await?;
-        // A head in a newer format keeps all its runs.
+        // If the head cannot be parsed, for example because it has a newer format, all its runs are kept.
         let is_named = |value: &[u8]| {
             Head::parse(value).map_or(true, |head| head.runs.iter().any(|known| known.id == run))
         };
         if found.as_ref().is_some_and(|kv| is_named(&kv.value)) {
             continue;
         }
+        // The comparison prevents the deletion of a run that a head has started to refer to since the read.
         let unchanged = Compare::mod_revision(head_key(zone)).equal(found.map_or(0, |kv| kv.mod_revision));
         let delete = Op::delete_prefix(run_prefix(zone, run));
         client.txn(Txn::new().when([unchanged]).then([delete])).await?;

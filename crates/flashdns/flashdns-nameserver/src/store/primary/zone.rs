@@ -24,19 +24,21 @@ use crate::{
     },
 };
 
+/// Single-part runs up to this size are cached in [`PrimaryZone::small_runs`].
 const MAX_SMALL_RUN_BYTES: usize = 16 << 10;
 
 /// A zone's records.
 #[derive(Clone, Debug)]
 struct Contents {
     catalog: Catalog,
-    /// Annotations and followed VMs, for the names that have any.
+    /// Annotations and follow targets, for the names that have any.
     extras: imbl::OrdMap<DnsName, Arc<NameData>>,
+    /// The names whose addresses follow a VM or floating IP.
     followers: imbl::OrdMap<DnsName, Follow>,
     names: usize,
 }
 
-/// One version of a primary zone. Versions share what has not changed.
+/// One immutable version of a primary zone. Versions share the memory of unchanged records.
 #[derive(Debug)]
 pub struct PrimaryZone {
     pub id: String,
@@ -48,21 +50,22 @@ pub struct PrimaryZone {
     pub journal: Journal,
     /// Why the zone cannot be signed although it should be.
     pub(crate) unsignable: Option<DnssecError>,
-    /// The contents of the runs that the next changes will absorb, by ID.
+    /// Cached contents of the small runs, by run ID. The next changes are likely to absorb these runs.
     pub small_runs: Vec<(String, bytes::Bytes)>,
     contents: Contents,
-    /// The names as text, in order. Built when someone lists them.
+    /// Cache for [`Self::sorted_names`].
     sorted: OnceLock<Vec<Box<str>>>,
 }
 
-/// What building a zone needs.
+/// Builds a [`PrimaryZone`] from a head and its runs.
 #[derive(Clone, Copy)]
 pub(crate) struct Builder<'a> {
     pub(crate) entries: &'a Entries,
     pub(crate) domain: &'a DnsName,
     pub(crate) sealer: Option<&'a Sealer>,
     pub(crate) signatures: &'a Cache,
-    /// Each head follows the previous version directly, so its new runs include all names of the runs that they absorbed.
+    /// Whether the head directly follows the previous version. If so, its new runs include all names of the
+    /// runs that they absorbed, and only the new runs need to be applied.
     pub(crate) is_in_order: bool,
 }
 
@@ -78,7 +81,7 @@ impl Contents {
         }
     }
 
-    /// Returns whether anything changed.
+    /// Replaces the data at a name. Returns whether anything changed.
     fn put(&mut self, name: &DnsName, mut data: NameData) -> Result<bool, PrimaryError> {
         let old = self.get(name);
         if old == data {
@@ -102,7 +105,7 @@ impl Contents {
         Ok(true)
     }
 
-    /// All names, in no order.
+    /// Returns all names, in unspecified order.
     fn all(&self, apex: &DnsName) -> Vec<DnsName> {
         let mut names = self.catalog.snapshot(0).names_within(apex);
         let unserved = self
@@ -115,7 +118,7 @@ impl Contents {
 }
 
 impl Builder<'_> {
-    /// The zone that a head describes, built on an earlier version where there is one.
+    /// Builds the zone that `head` describes, reusing the earlier version `old` if there is one.
     pub(crate) fn build(
         self,
         id: &str,
@@ -134,8 +137,9 @@ impl Builder<'_> {
         );
         let apex = &head.name;
         let soa = |contents: &Contents| contents.get(apex).set(Rtype::SOA).cloned();
-        // After a jump, a secondary may hold a serial in the gap from another primary; it must get the whole zone. So must
-        // all when the SOA or the keys change, because steps hold neither.
+        // Continue the journal only if the change can be sent as an IXFR step. If the serial jumped, a
+        // secondary may have a serial in the gap from another primary, and needs a full transfer. All
+        // secondaries need one when the SOA or the keys change, because steps contain neither.
         let previous = old.filter(|old| {
             self.is_in_order
                 && matches!(head.serial.checked_sub(old.head.serial), Some(0 | 1))
@@ -185,6 +189,8 @@ impl Builder<'_> {
         })
     }
 
+    /// Installs the zone's DNSSEC keys. If they are unusable, the zone is marked as broken rather than served
+    /// unsigned.
     fn set_keys(self, head: &Head, catalog: &mut Catalog) -> Result<(), DnssecError> {
         let apex = &head.name;
         let zone = head
@@ -205,7 +211,7 @@ impl Builder<'_> {
             .filter(|run| run.parts == 1 && run.bytes <= MAX_SMALL_RUN_BYTES);
         runs.filter_map(|run| {
             let part = self.entries.within(run_prefix(id, &run.id).as_bytes()).next()?;
-            // A slice would keep its whole block of entries alive.
+            // Copy the value, because a slice would keep its whole block of entries alive.
             Some((run.id.clone(), bytes::Bytes::copy_from_slice(&part.value)))
         })
         .collect()
@@ -231,7 +237,8 @@ impl Builder<'_> {
         } else {
             0
         };
-        // The first run has no deletions: when it is new, a name that no run mentions is gone.
+        // The first run has no tombstones. When all runs are applied from the start, a name that none of them
+        // mentions has therefore been deleted.
         let mut unseen: HashSet<DnsName> = HashSet::new();
         if known == 0 {
             unseen.extend(contents.all(&head.name));
@@ -292,7 +299,7 @@ impl PrimaryZone {
         &self.served.tree
     }
 
-    /// What selects the zone in the API.
+    /// Returns the string that identifies the zone in the API.
     pub fn reference(&self) -> String {
         if self.is_private() {
             format!("{}@{}", self.head.name, self.head.project_name)
@@ -305,7 +312,7 @@ impl PrimaryZone {
         self.contents.names
     }
 
-    /// The data at a name; the SOA has the zone's serial.
+    /// Returns the data at a name, with the zone's current serial in the SOA.
     pub fn get(&self, name: &DnsName) -> NameData {
         let mut data = self.contents.get(name);
         for set in data.sets.iter_mut().filter(|set| set.rtype() == Rtype::SOA) {
@@ -314,12 +321,12 @@ impl PrimaryZone {
         data
     }
 
-    /// All names, in no order.
+    /// Returns all names, in unspecified order.
     pub fn names(&self) -> Vec<DnsName> {
         self.contents.all(&self.head.name)
     }
 
-    /// All names in the order of their text.
+    /// Returns all names, sorted by their presentation format.
     pub fn sorted_names(&self) -> &[Box<str>] {
         self.sorted.get_or_init(|| {
             let mut names: Vec<Box<str>> = self.names().iter().map(|name| name.to_string().into()).collect();
@@ -328,7 +335,7 @@ impl PrimaryZone {
         })
     }
 
-    /// The names that follow a VM.
+    /// Returns the names whose addresses follow a VM or floating IP.
     pub fn followers(&self) -> impl Iterator<Item = (&DnsName, &Follow)> {
         self.contents.followers.iter()
     }

@@ -1,4 +1,5 @@
-//! Each check that keeps an incomplete zone from being served, and that limits what a catalog lists or brings.
+//! Tests the checks that keep an incomplete zone from being served, and that restrict the members of catalog
+//! zones.
 
 use std::sync::Arc;
 
@@ -26,7 +27,7 @@ fn name(text: &str) -> DnsName {
 }
 
 fn soa() -> NameData {
-    // Two root names, and five numbers of four bytes.
+    // SOA RDATA: two root names and five 32-bit numbers.
     let rdata = [&[0_u8, 0][..], &[1; 20]].concat();
     NameData::from(vec![RrSet::new(Rtype::SOA, 60, vec![rdata.into()]).unwrap()])
 }
@@ -163,7 +164,8 @@ fn catalog_settings() -> Settings {
     settings
 }
 
-/// A transfer of the catalog that lists one zone. `None`: its list cannot be read.
+/// Returns the result of a transfer in which the catalog lists `member`. `None` stands for an unreadable
+/// member list.
 fn transfer(table: &ZoneTable, member: Option<&str>) -> Refreshed {
     let catalog = table.secondaries.get(&name("catalog.")).unwrap();
     Refreshed {
@@ -196,7 +198,7 @@ fn a_foreign_catalog_takes_over_no_built_in_or_approved_zone() {
 #[test]
 fn an_unreadable_list_of_members_removes_no_zone() {
     let mut table = table_with_catalog(&PrimaryZones::default());
-    // Saved copies are swept once the table is complete.
+    // The table must stay incomplete, because the files of unknown zones are deleted once it is complete.
     assert!(!table.secondaries.is_complete);
     let unreadable = transfer(&table, None);
     table.install(unreadable);

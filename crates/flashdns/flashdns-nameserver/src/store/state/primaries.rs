@@ -1,4 +1,4 @@
-//! Keeps the state's primary zones in step with their heads.
+//! Loads and unloads the state's primary zones as their heads change.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use crate::store::{
 };
 
 impl State {
-    /// The primary zones, when they changed since the last look.
+    /// Returns the primary zones if they have changed since the last call.
     pub(crate) fn take_primaries(&mut self) -> Option<PrimaryZones> {
         if !std::mem::take(&mut self.primaries_changed) {
             return None;
@@ -30,6 +30,7 @@ impl State {
         }
     }
 
+    /// Removes a zone, readable or not, and returns its name if that is known.
     fn unload_primary(&mut self, id: &str) -> Option<DnsName> {
         let unreadable = self.primaries.unreadable.remove(id).flatten();
         self.primaries
@@ -38,7 +39,8 @@ impl State {
             .or(unreadable)
     }
 
-    /// Adds a zone to the catalog of the configuration, or removes it.
+    /// Adds a zone to the cluster's catalog zone or removes it, according to whether the cluster's
+    /// secondaries should have it.
     fn update_cluster_catalog(&mut self, name: &DnsName) {
         let catalog = self
             .zones
@@ -59,7 +61,7 @@ impl State {
         }
     }
 
-    /// Loads every zone among the entries, on top of whatever version the state has of it.
+    /// Loads every primary zone in the entries, reusing any version that is already loaded.
     pub(super) fn load_primaries(&mut self) {
         let heads: Vec<Entry> = self.entries.within(primary::HEADS.as_bytes()).collect();
         for head in &heads {
@@ -67,7 +69,8 @@ impl State {
         }
     }
 
-    /// Loads a zone if the entry is its head. `is_in_order`: the head follows the one that was loaded before.
+    /// Loads a zone if the entry is its head. `is_in_order` states that this head directly follows the one
+    /// that was last loaded.
     pub(super) fn load_primary(&mut self, entry: &Entry, is_in_order: bool) {
         let Some(id) = primary::parse_head_key(&entry.key) else {
             return;
