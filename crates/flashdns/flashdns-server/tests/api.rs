@@ -1,4 +1,4 @@
-//! The REST interface: what is refused, and what is served after a change.
+//! Tests of the REST API: which requests are rejected, and what DNS serves after a change.
 
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
@@ -22,7 +22,7 @@ fn the_committed_openapi_file_is_fresh() {
     assert_eq!(hearth_api::lint(&serde_json::from_str(&actual).unwrap()), [""; 0]);
 }
 
-/// Tokens by the names of their users.
+/// Bearer tokens, keyed by user name.
 struct Callers(BTreeMap<&'static str, String>);
 
 impl Callers {
@@ -129,7 +129,7 @@ async fn records_are_served_when_the_call_returns() {
     server.stop().await;
 }
 
-/// Sends a request with one more header. Returns the status, the ETag and the body.
+/// Sends `request` (`METHOD PATH`) with one extra header. Returns the status, the ETag and the body.
 async fn send_with(
     bed: &Bed,
     server: &Running,
@@ -176,7 +176,7 @@ async fn retries_preconditions_and_pages_follow_the_shared_conventions() {
     };
     let record = |name: &str, data: &str| json!({"name": name, "type": "A", "data": data}).to_string();
 
-    // A retry gets the first response, where a second request would get 409.
+    // A retry with the same idempotency key gets the first response; without the key it gets 409.
     let create = format!("POST {ZONE}/records");
     let www = record("www.p.hearth.internal", "192.0.2.1");
     let first = send(&create, ("idempotency-key", "one"), &www).await;
@@ -184,7 +184,7 @@ async fn retries_preconditions_and_pages_follow_the_shared_conventions() {
     assert_eq!(send(&create, ("idempotency-key", "one"), &www).await, first);
     assert_eq!(send(&create, PLAIN, &www).await.0, 409);
 
-    // A record set is deleted only as it was read.
+    // `If-Match` prevents deleting a record set that has changed since it was read.
     let set = format!("{ZONE}/records/www.p.hearth.internal/A");
     let read = format!("GET {set}");
     let delete = format!("DELETE {set}");
@@ -198,7 +198,8 @@ async fn retries_preconditions_and_pages_follow_the_shared_conventions() {
     assert_eq!(send(&delete, ("if-match", &stale), "").await.0, 412);
     assert_eq!(get(&set).await["records"].as_array().unwrap().len(), 2);
 
-    // A zone file's ETag survives changes to other zones, but not its own. The file is larger than a JSON body may be.
+    // A zone file's ETag changes with its own zone, but not with other zones. The padding makes the file
+    // larger than the limit for JSON bodies.
     let (_, etag, mut file) = send(&format!("GET {ZONE}/file"), PLAIN, "").await;
     file += &"; padding\n".repeat(10_000);
     file += "new.p.hearth.internal. 60 IN A 192.0.2.3\n";
@@ -245,7 +246,8 @@ async fn retries_preconditions_and_pages_follow_the_shared_conventions() {
     let when = hearth_service::clock::rfc3339(Duration::from_secs(change["when_s"].as_u64().unwrap()));
     assert_eq!(change["created_at"], json!(when));
 
-    // FlashDNS takes every key under its watched prefix for DNS data.
+    // Idempotency records must be stored outside `/flashdns/v1/`, because FlashDNS treats every key under
+    // that watched prefix as DNS data.
     let stored = bed.store.list("/flashdns/").await.unwrap().kvs;
     let keys = stored
         .iter()
@@ -257,7 +259,8 @@ async fn retries_preconditions_and_pages_follow_the_shared_conventions() {
         [false; 2]
     );
 
-    // The proxy routes by the served document, so it has to list the PowerDNS API, which has its own errors.
+    // The proxy derives its routes from the served OpenAPI document, so the document must list the PowerDNS
+    // API. That API has its own error format.
     let (_, served) = server.call(&bed.pki, "GET", "/openapi.json", None, None).await;
     let served: Value = serde_json::from_str(&served).unwrap();
     let paths = served["paths"].as_object().unwrap();
@@ -464,7 +467,7 @@ async fn changes_are_kept_and_taken_back() {
         (&changes[0]["actor"], &changes[0]["what"]),
         (&json!("admin"), &json!("record added"))
     );
-    // The older one cannot go before the newer one; nothing is done.
+    // The older change cannot be undone before the newer one, and the attempt changes nothing.
     let (status, error) = undo(&changes[1]).await;
     assert!(
         status == 412 && error.contains("changed again"),
@@ -473,12 +476,12 @@ async fn changes_are_kept_and_taken_back() {
     assert_eq!(addresses().lines().count(), 2);
     assert_eq!(undo(&changes[0]).await.0, 200);
     assert_eq!(addresses(), "192.0.2.1\n");
-    // Taking back is a change, which can be taken back.
+    // An undo is itself a change, and can be undone.
     let undone = history("").await.remove(0);
     assert_eq!(undone["undoes"], changes[0]["id"]);
     assert_eq!(undo(&undone).await.0, 200);
     assert_eq!(addresses().lines().count(), 2);
-    // A whole zone file at once.
+    // A zone file import is a single change.
     let file = "$TTL 60\n@ SOA x y 1 2 3 4 5\na A 192.0.2.3\nb A 192.0.2.4\n";
     assert_eq!(
         server.import(&bed.pki, "p.hearth.internal.", admin, file).await.0,
@@ -503,13 +506,13 @@ async fn changes_are_kept_and_taken_back() {
             "{query}"
         );
     }
-    // Nobody watches it, and it does not raise the serial.
+    // History is stored outside the watched prefix, so writing it does not raise the serial.
     let kept = bed.store.list("/flashdns/history/v1/").await.unwrap().kvs;
     assert_eq!(kept.len(), 6);
     server.stop().await;
 }
 
-/// Bytes that mean something in an address, or to a careless server.
+/// Fragments that have a special meaning in a URL, or that a server might mishandle.
 const PIECES: [&str; 12] = [
     "%00",
     "%2e%2e",
@@ -533,7 +536,7 @@ async fn bent_requests_are_answered_and_end_nothing() {
     let token = callers.token("root-admin").unwrap();
     let browser = bed.pki.browser();
     let record = json!({"name": "x.p.hearth.internal.", "type": "TXT", "ttl_s": 60, "data": "\"x\" y"});
-    // A primary's address that stays nobody's whatever becomes of it.
+    // The primary is `::1` so that corrupting the body does not turn it into the address of a real host.
     let zone = json!({"name": "a.example", "primaries": ["::1"], "key": null});
     let sets = json!({"rrsets": [{"name": "y.p.hearth.internal.", "type": "A", "ttl": 5, "changetype": "REPLACE",
         "records": [{"content": "192.0.2.1", "disabled": false}]}]});
@@ -548,7 +551,7 @@ async fn bent_requests_are_answered_and_end_nothing() {
     let document: Value = serde_json::from_str(&flashdns_server::openapi_json().unwrap()).unwrap();
     let mut endpoints = Vec::new();
     for (path, methods) in document["paths"].as_object().unwrap() {
-        // Without a key, the PowerDNS API refuses all its requests alike.
+        // Without a valid key, all PowerDNS endpoints fail in the same way, so one of its paths is enough.
         if path.starts_with("/v1/") || path.ends_with("/zones/{zone}") {
             endpoints.extend(methods.as_object().unwrap().keys().map(|method| (method, path)));
         }
@@ -607,7 +610,7 @@ async fn bent_requests_are_answered_and_end_nothing() {
                 assert_ne!(status, 500, "{}", shown());
                 *statuses.entry(status).or_default() += 1;
             }
-            // Not even the client takes it for an address.
+            // The HTTP client itself rejected the URL.
             Err(error) => assert!(error.is_builder(), "{}: {error:?}", shown()),
         }
     }

@@ -1,4 +1,5 @@
-//! DNS cookies that all servers know, and the rate of replies to those who have none.
+//! Tests of DNS cookies, whose secret all servers share, and of response rate limiting for clients without a
+//! cookie.
 
 use std::{
     net::UdpSocket,
@@ -9,7 +10,7 @@ use crate::common::{Bed, PATIENCE, Running, dig_until};
 use flashdns_server::Config;
 use test_env::wait;
 
-/// Longest silence that is taken for the end of the replies.
+/// How long to wait for another reply before assuming that there are no more.
 const QUIET: Duration = Duration::from_secs(2);
 
 fn config(bed: &Bed, folder: &str) -> Config {
@@ -29,7 +30,8 @@ async fn serve(bed: &Bed, config: &Config) -> Running {
     server
 }
 
-/// The whole cookie of a reply, in hexadecimal digits.
+/// Sends a query with the cookie `given`, and returns the reply's full cookie (client and server part) in
+/// hex.
 fn cookie(server: &Running, given: &str) -> String {
     let answer = server.dig(&["hearth.internal", "SOA", &format!("+cookie={given}")]);
     let line = answer
@@ -48,7 +50,7 @@ async fn a_cookie_of_one_server_is_good_at_the_other() {
     let one = serve(&bed, &config(&bed, "one")).await;
     let two = serve(&bed, &config(&bed, "two")).await;
     let client = "0102030405060708";
-    // Until both have the secret from the store, each makes cookies of its own.
+    // Each server uses its own secret until it has loaded the shared one from Chainfire.
     wait::until_async("the servers have the same secret", PATIENCE, async || {
         let made = cookie(&one, client);
         assert_eq!((made.len(), &made[..16]), (48, client));
@@ -59,7 +61,7 @@ async fn a_cookie_of_one_server_is_good_at_the_other() {
     let stored = bed.store.get("/flashdns/v1/cookies").await.unwrap().unwrap();
     assert!(String::from_utf8_lossy(&stored.value).starts_with("{\"version\":1,"));
 
-    // One bit less is none of ours, and is answered with a good one.
+    // A cookie with one changed digit is not accepted, and the reply carries a valid one.
     let made = cookie(&one, client);
     let last = if made.ends_with('0') { "1" } else { "0" };
     let forged = format!("{}{last}", &made[..47]);
@@ -73,7 +75,8 @@ async fn a_cookie_of_one_server_is_good_at_the_other() {
     two.stop().await;
 }
 
-/// Sends queries and counts replies: whole, cut short, none.
+/// Sends `query` repeatedly. Returns the number of complete replies, the number of truncated replies, and the
+/// total bytes received.
 fn flood(server: &Running, query: &[u8], queries: usize) -> (usize, usize, usize) {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     socket.connect(server.dns).unwrap();
@@ -88,7 +91,7 @@ fn flood(server: &Running, query: &[u8], queries: usize) -> (usize, usize, usize
     };
     for number in 0..queries {
         socket.send(query).unwrap();
-        // Few at a time: nothing must be lost in buffers.
+        // Drain the replies every 16 queries, so that no socket buffer overflows.
         if number % 16 == 15 {
             socket.set_read_timeout(Some(Duration::from_millis(20))).unwrap();
             while let Ok(length) = socket.recv(&mut reply) {
@@ -103,7 +106,7 @@ fn flood(server: &Running, query: &[u8], queries: usize) -> (usize, usize, usize
     (whole, cut, bytes)
 }
 
-/// `hearth.internal SOA` with EDNS and perhaps a cookie.
+/// Builds the query `hearth.internal SOA` with EDNS and an optional cookie.
 fn query(cookie: Option<&str>) -> Vec<u8> {
     let mut query =
         b"\xbe\xef\x01\0\0\x01\0\0\0\0\0\x01\x06hearth\x08internal\0\0\x06\0\x01\0\0\x29\x04\xd0\0\0\0\0"
@@ -131,11 +134,12 @@ async fn who_has_no_cookie_gets_a_rate_and_the_rest_cut_short() {
     let sent = 800;
     let started = Instant::now();
     let (whole, cut, bytes) = flood(&server, &query(None), sent);
-    // A burst of two seconds' worth, then ten a second; of the rest every second one is cut short.
+    // The limit is a burst of two seconds' worth, then ten replies per second. Every second reply above the
+    // limit is truncated, and the others are dropped.
     let most = 20 + 10 * (usize::try_from(started.elapsed().as_secs()).unwrap() + 1);
-    assert!(whole <= most, "{whole} whole replies, at most {most}");
+    assert!(whole <= most, "{whole} complete replies, at most {most}");
     let rest = sent - whole;
-    assert!(cut.abs_diff(rest / 2) <= 1, "{cut} of {rest} cut short");
+    assert!(cut.abs_diff(rest / 2) <= 1, "{cut} of {rest} truncated");
     assert!(
         bytes < sent * query(None).len() * 3 / 2,
         "{bytes} bytes back for {sent} queries"
@@ -147,7 +151,7 @@ async fn who_has_no_cookie_gets_a_rate_and_the_rest_cut_short() {
     assert_eq!(limited("slip").await, cut as u64);
     assert_eq!(limited("drop").await, (rest - cut) as u64);
 
-    // Over TCP nothing is limited, nor is who has a cookie.
+    // TCP clients and clients with a valid cookie are not limited.
     assert_eq!(server.dig(&["hearth.internal", "SOA", "+tcp"]).answer.len(), 1);
     let over_tcp = server
         .dig(&["hearth.internal", "SOA", "+tcp", "+cookie=0102030405060708"])
@@ -173,7 +177,7 @@ fn reply_length(server: &Running, cookie: &str) -> usize {
     flood(server, &query(Some(cookie)), 1).2
 }
 
-/// What a forged sender would ask for: the longest answer there is.
+/// An attacker who spoofs the source address would request the longest available answer.
 #[tokio::test(flavor = "multi_thread")]
 async fn long_answers_are_no_lever_for_who_has_no_cookie() {
     let Some(bed) = Bed::new() else { return };
@@ -195,7 +199,7 @@ async fn long_answers_are_no_lever_for_who_has_no_cookie() {
     let sent = 2000;
     let (whole, _, bytes) = flood(&server, long, sent);
     let ratio = bytes as f64 / (sent * long.len()) as f64;
-    println!("{whole} of {sent} whole; {ratio:.2} bytes back for each");
+    println!("{whole} of {sent} complete; {ratio:.2} bytes received per byte sent");
     assert!(ratio < 1.5, "{ratio}");
     server.stop().await;
 }

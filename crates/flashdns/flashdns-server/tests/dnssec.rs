@@ -1,4 +1,5 @@
-//! Signed zones, judged by dnspython, delv and ldns-verify-zone; keys that roll under a clock set apart.
+//! Tests of signed zones, validated with dnspython, delv and ldns-verify-zone. Key rollovers are tested by
+//! shifting the server's clock.
 
 use std::{
     collections::BTreeMap,
@@ -63,7 +64,8 @@ impl World {
         })
     }
 
-    /// A new one for each request, because a full-size test outlasts a token's ten minutes.
+    /// Issues a new token for each request, because a full-size test runs longer than a token's ten-minute
+    /// lifetime.
     fn root_token(&self) -> String {
         self.iam.token(self.root).unwrap()
     }
@@ -108,7 +110,7 @@ fn config(bed: &Bed, seal_key: [u8; 32]) -> Config {
     config
 }
 
-/// The DS of the zone's one key-signing key.
+/// Returns the DS of the zone's only key-signing key.
 fn ds(signed: &Value) -> String {
     let keys = signed["keys"].as_array().unwrap();
     let ksk = keys.iter().find(|key| key["role"] == "ksk").unwrap();
@@ -122,7 +124,7 @@ fn dnskeys(zone: &str, signed: &Value) -> Vec<String> {
         .collect()
 }
 
-/// One of each: what has its own proof.
+/// Returns a zone file with one example of every case that needs a different DNSSEC proof.
 fn example() -> String {
     let long = "x".repeat(63);
     let longest = format!("{0}.{0}.{0}.{1}", long, "_".repeat(252 - 3 * 64 - ZONE.len()));
@@ -249,7 +251,7 @@ async fn every_kind_of_answer_validates() {
         .collect();
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 
-    // A second opinion, and replies to who does not ask for signatures.
+    // Cross-check with delv, then check the replies to clients that do not request signatures.
     let folder = tempfile::tempdir().unwrap();
     for (question, wanted) in [
         (["mail.hearth.internal", "A"], "; fully validated"),
@@ -299,7 +301,7 @@ async fn every_kind_of_answer_validates() {
     world.server.stop().await;
 }
 
-/// The zone as secondaries get it.
+/// Verifies the signed zone as secondaries receive it, by AXFR and IXFR.
 fn whole_zone(world: &World, made: &Value, folder: &Path) {
     let text = world.dig(&[ZONE, "AXFR", "+onesoa", "+noall", "+answer"]).text;
     let judged = signed::verify_zone(&text, folder, &dnskeys(ZONE, made), system_s());
@@ -311,9 +313,9 @@ fn whole_zone(world: &World, made: &Value, folder: &Path) {
     let judged = signed::verify_zone(&cut.join("\n"), folder, &dnskeys(ZONE, made), system_s());
     assert!(
         judged.is_err() || !installed("ldns-verify-zone"),
-        "the judge judges nothing"
+        "ldns-verify-zone accepted a zone without DNSKEY records"
     );
-    // A secondary that has this serial has everything; an older one gets the zone whole.
+    // A secondary with the current serial gets only the SOA. One with an older serial gets the full zone.
     let serial = world.dig(&[ZONE, "SOA", "+short"]).text;
     let serial = serial.split(' ').nth(2).unwrap().to_owned();
     let transfer = |from: &str| {
@@ -328,7 +330,7 @@ fn whole_zone(world: &World, made: &Value, folder: &Path) {
     assert!(soas(&whole) == 2 && whole.contains("NSEC"), "{whole}");
 }
 
-/// Small numbers that look random.
+/// A seeded linear congruential generator.
 struct Random(u64);
 
 impl Random {
@@ -340,7 +342,7 @@ impl Random {
         usize::try_from(self.0 >> 33).unwrap() % end
     }
 
-    /// A name of few labels, so that names meet.
+    /// Returns a name built from a small set of labels, so that names often collide or nest.
     fn name(&mut self, labels: [&str; 4]) -> String {
         let mut name = ["_a", "_b", "_c"][self.below(3)].to_owned();
         for _ in 0..self.below(4) {
@@ -349,7 +351,7 @@ impl Random {
         name
     }
 
-    /// A zone with everything in it anywhere.
+    /// Returns a zone file with aliases, delegations, wildcards and other records at random names.
     fn zone(&mut self) -> String {
         let mut names = BTreeMap::new();
         for _ in 0..40 {
@@ -475,7 +477,8 @@ impl World {
         signed
     }
 
-    /// Sets the clock and waits until the keys stand as wanted: `ROLE PHASE`, oldest first.
+    /// Shifts the clock by `ahead_s`, and waits until the keys match `wanted`: one `ROLE PHASE` per key,
+    /// oldest first.
     async fn at(&self, ahead_s: i64, wanted: &[&str]) -> Value {
         self.clock.set_ahead(ahead_s);
         wait::until_async(&format!("the keys are {wanted:?}"), PATIENCE, async || {
@@ -497,7 +500,8 @@ impl World {
         assert_eq!(status, 200, "{signed}");
     }
 
-    /// All judges, their clocks as this server's, with this DS in the zone above.
+    /// Validates the zone with every validator at the server's shifted time, with `ds` as the parent zone's
+    /// DS.
     fn judge(&self, folder: &Path, ahead_s: i64, ds: &str) {
         let queries = [
             (ZONE, "SOA", "answer"),
@@ -513,7 +517,8 @@ impl World {
             queries.map(|(_, _, wanted)| wanted),
             "{ahead_s} s ahead"
         );
-        // delv's clock cannot be set; the other judges are told the time.
+        // delv always uses the system clock, so it runs only without a shift. The other validators take the
+        // time as an argument.
         let delv = [
             ("www.hearth.internal", "; fully validated"),
             ("no.hearth.internal", "; negative response, fully validated"),
@@ -531,7 +536,7 @@ impl World {
         assert_eq!(signed::verify_zone(&zone, folder, &keys, now_s), Ok(()), "{zone}");
     }
 
-    /// Data of the CDS records.
+    /// Returns the data of the CDS records.
     fn cds(&self) -> Vec<String> {
         let answer = self.dig(&[ZONE, "CDS", "+short"]).text;
         answer.lines().map(str::to_lowercase).collect()
@@ -583,7 +588,7 @@ async fn keys_roll_and_every_step_validates() {
     world.note_ds(Some(first)).await;
     world.judge(folder.path(), now, &old);
 
-    // A new KSK: both sign the keys until nobody holds the old DS.
+    // KSK rollover: both KSKs sign the DNSKEY set until the old DS has expired from all caches.
     let path = "/v1/zones/hearth.internal/dnssec/rolls";
     let (status, rolling) = world.call("POST", path, Some(json!({"role": "ksk"}))).await;
     assert_eq!(status, 201, "{rolling}");
@@ -610,7 +615,7 @@ async fn keys_roll_and_every_step_validates() {
     world.at(now, &["zsk active", "ksk active"]).await;
     world.judge(folder.path(), now, &new);
 
-    // The ZSK is followed by itself.
+    // The ZSK rolls over automatically.
     now = 90 * DAY + HOUR;
     world
         .at(now, &["zsk active", "ksk active", "zsk published"])
@@ -623,7 +628,7 @@ async fn keys_roll_and_every_step_validates() {
     world.at(now, &["ksk active", "zsk active"]).await;
     world.judge(folder.path(), now, &new);
 
-    // The end.
+    // Unsign the zone.
     let (status, _) = world
         .call("DELETE", "/v1/zones/hearth.internal/dnssec", None)
         .await;
@@ -643,7 +648,7 @@ async fn keys_roll_and_every_step_validates() {
         |answer| !answer.text.contains("RRSIG"),
     );
     assert_eq!(unsigned.await.answer.len(), 1);
-    // A secondary gets the zone whole: it has to forget the signatures.
+    // A secondary gets a full transfer, because it has to drop all signatures.
     let whole = world.dig(&[ZONE, &asked, "+noall", "+answer"]).text;
     assert_eq!(whole.matches("\tSOA\t").count(), 2, "{whole}");
     assert!(whole.contains("www") && !whole.contains("RRSIG"), "{whole}");
@@ -693,17 +698,18 @@ async fn what_cannot_be_signed_is_not_answered_unsigned() {
         assert_eq!(world.dig(&["www.hearth.internal", "A"]).answer.len(), 1);
         let transfer = world.dig(&[ZONE, "AXFR"]).text;
         assert_eq!(transfer.contains("Transfer failed"), !can, "{transfer}");
-        // Another zone does not suffer.
+        // Other zones are not affected.
         let other = world.dig(&[REVERSE, "SOA", "+dnssec"]);
         assert_eq!((other.status.as_str(), other.answer.len()), ("NOERROR", 1));
     };
     check(&world, true);
-    // A clock that stands before the keys were made.
+    // Set the clock to before the keys were created.
     world.clock.set_ahead(-10 * 365 * 86_400);
     check(&world, false);
     world.clock.set_ahead(0);
     check(&world, true);
-    // Servers with another seal key, or none, from the store and from what they saved.
+    // Start servers with a wrong seal key and with none. They load the keys from Chainfire and from their
+    // saved state.
     let mut other = config(&world.bed, [8; 32]);
     for seal in [other.flashdns.seal_key_file.clone(), None] {
         other.flashdns.seal_key_file = seal;
@@ -723,7 +729,7 @@ async fn what_cannot_be_signed_is_not_answered_unsigned() {
             .await;
         assert_eq!(unsignable, 1);
     }
-    // Damage.
+    // Corrupt the zone's DNSSEC entry.
     let key = "/flashdns/v1/dnssec/hearth.internal.";
     for value in ["{", r#"{"version":3}"#, r#"{"version":1,"made_s":1,"keys":[]}"#] {
         world.bed.store.put(key, value).await.unwrap();
@@ -732,7 +738,7 @@ async fn what_cannot_be_signed_is_not_answered_unsigned() {
     let good = config(&world.bed, [7; 32]);
     let (server, _) = serve(&world.bed, &good, None).await;
     std::mem::replace(&mut world.server, server).stop().await;
-    // The state that it begins with may be from before the damage.
+    // The server may start from saved state that predates the corruption.
     dig_until(
         world.server.dns,
         &["www.hearth.internal", "A", "+dnssec"],
@@ -740,7 +746,7 @@ async fn what_cannot_be_signed_is_not_answered_unsigned() {
     )
     .await;
     check(&world, false);
-    // Without the entry the zone is an unsigned one: somebody took it away on purpose.
+    // A missing entry means that it was deleted on purpose, so the zone is served unsigned.
     world.bed.store.delete(key).await.unwrap();
     dig_until(
         world.server.dns,

@@ -1,4 +1,4 @@
-//! DNS in TLS and over HTTPS, asked by `kdig`.
+//! Tests of DNS over TLS and DNS over HTTPS, with `kdig` as the client.
 
 use std::{
     io::{Read, Write},
@@ -52,7 +52,7 @@ impl World {
         })
     }
 
-    /// What `kdig` prints; the cluster's CA is the one that it trusts.
+    /// Runs `kdig`, trusting only the cluster's CA, and returns its output.
     fn kdig(&self, address: SocketAddr, words: &[&str]) -> String {
         let ca = self.bed.pki.folder.path().join("ca.crt");
         let output = Command::new("kdig")
@@ -91,7 +91,7 @@ async fn over_tls_and_https_answers_are_the_same() {
         let said = ask(&["example.", "A"]);
         assert!(said.contains("status: REFUSED"), "{more:?}: {said}");
     }
-    // Several queries in one session, and a whole zone.
+    // Several queries on one connection, then zone transfers.
     let said = world.kdig(
         world.dot,
         &[
@@ -119,7 +119,7 @@ async fn over_tls_and_https_answers_are_the_same() {
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_no_session_and_no_query_ends_by_itself() {
     let Some(world) = World::new().await else { return };
-    // Plain DNS on the port for TLS, and a client that says nothing.
+    // Send plain DNS to the TLS port, then connect without sending anything.
     let started = Instant::now();
     for hello in [
         &b"\0\x1d\xbe\xef\x01\0\0\x01\0\0\0\0\0\0\x06hearth\x08internal\0\0\x06\0\x01"[..],
@@ -129,7 +129,7 @@ async fn what_is_no_session_and_no_query_ends_by_itself() {
         stream.set_read_timeout(Some(common::PATIENCE)).unwrap();
         stream.write_all(hello).unwrap();
         let mut rest = Vec::new();
-        // An alert, or a reset, or the end; no reply.
+        // The server may send a TLS alert, reset the connection or close it, but must not send a DNS reply.
         let _ = stream.read_to_end(&mut rest);
         assert!(rest.len() < 16, "{rest:?}");
     }
@@ -167,7 +167,7 @@ async fn what_is_no_session_and_no_query_ends_by_itself() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_own_certificate_is_served_and_read_again_when_it_is_renewed() {
-    // Chain and key in one file, saved on Windows.
+    // Write the chain and the key into one file, with Windows line endings.
     let install = |bed: &Bed, from: &common::Pki| {
         let files = from.issue("dns");
         let pem = [files.cert, files.key]

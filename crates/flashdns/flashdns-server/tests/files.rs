@@ -1,4 +1,5 @@
-//! Zone files through the API: what goes in comes out, other programs accept it, bad input changes nothing.
+//! Tests of zone file import and export: files round-trip, other DNS software accepts the export, and bad
+//! input changes nothing.
 
 use std::{fmt::Write, process::Command};
 
@@ -9,7 +10,7 @@ use serde_json::{Value, json};
 
 const P: &str = "p.hearth.internal.";
 
-/// Every type that has a form, in a project's zone.
+/// A project's zone with every record type that has a presentation format.
 const ALL_TYPES: &str = r#"$ORIGIN p.hearth.internal.
 $TTL 300
 @ SOA ns.hearth.internal. hostmaster.hearth.internal. 7 3600 600 604800 5
@@ -78,7 +79,7 @@ impl World {
             .await
     }
 
-    /// Counts of an import that succeeds.
+    /// Imports `file`, asserts success, and returns the report.
     async fn imported(&self, zone: &str, file: &str) -> Value {
         let (status, text) = self.import(zone, file).await;
         assert_eq!(status, 200, "{text}");
@@ -108,7 +109,7 @@ fn counts(done: &Value) -> [u64; 6] {
     .map(|name| done[name].as_u64().unwrap())
 }
 
-/// Without the serial, which is the store's.
+/// Masks the SOA serial, which depends on Chainfire's revision.
 fn without_serial(file: &str) -> String {
     let lines = file.lines().map(|line| match line.split_once(" IN SOA ") {
         Some((head, data)) => {
@@ -125,7 +126,7 @@ fn without_serial(file: &str) -> String {
     lines.collect::<Vec<_>>().join("\n")
 }
 
-/// Has BIND's and Knot's own checkers read the file, where they are installed.
+/// Checks the file with the zone checkers of BIND, Knot and ldns, if they are installed.
 fn check_with_others(zone: &str, file: &str) {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("zone");
@@ -138,7 +139,8 @@ fn check_with_others(zone: &str, file: &str) {
     ];
     for (program, package, arguments) in checks {
         if !installed(program) {
-            // BIND's comes with the server that `./test` installs anyway; the others are a bonus.
+            // `./test` installs BIND, so a missing `named-checkzone` is reported as a skip. The other
+            // checkers are optional.
             if program == "named-checkzone" {
                 skip(&format!("{program} is not installed (apt install {package})"));
             }
@@ -177,7 +179,7 @@ async fn what_goes_in_comes_out_and_others_can_read_it() {
     })
     .await;
 
-    // Emptied and filled again from the export, it is the same but for the serial.
+    // Emptying the zone and importing the export restores it, except for the serial.
     let soa = "@ 60 SOA ns h 1 2 3 4 5\n";
     assert_eq!(counts(&world.imported(P, soa).await), [0, 0, 12, 0, 1, 1]);
     assert!(!world.export(P).await.contains("www"));
@@ -187,7 +189,7 @@ async fn what_goes_in_comes_out_and_others_can_read_it() {
     world.imported(P, &changed).await;
     assert_eq!(without_serial(&world.export(P).await), without_serial(&changed));
 
-    // The cluster's own zones, whose SOA, NS and name server can be replaced.
+    // In the cluster's own zones, an import can replace the SOA, the NS and the name server's address.
     let domain =
         "$TTL 60\n@ SOA x y 1 2 3 4 5\n@ NS elsewhere.test.\n@ TXT top\nns A 203.0.113.1\nwww A 192.0.2.9\n";
     assert_eq!(
@@ -291,7 +293,8 @@ async fn a_large_file_takes_a_stated_number_of_transactions() {
     assert_eq!(world.export(P).await.lines().count(), 1003);
     assert_eq!(counts(&world.imported(P, &file).await), [0, 0, 0, 1000, 1, 0]);
 
-    // Two at once: one after the other, or one is told that it was not made, and makes it whole when repeated.
+    // Two concurrent imports either run one after the other, or one fails with 409 and succeeds when it is
+    // repeated. They are never mixed.
     let nets = ["198.51.100.", "203.0.113."];
     let files = nets.map(|net| file.replace("192.0.2.", net));
     let (a, b) = tokio::join!(
@@ -324,7 +327,8 @@ async fn an_import_creates_the_zone_and_reports_what_it_did() {
     let file = "$TTL 60\n@ SOA ns h 2026122501 2 3 4 5\n@ NS ns\n$INCLUDE hosts lab\nglue.test. A 192.0.2.9\n@ NSEC ns A\n";
     let mut request = json!({"file": file, "includes": {"hosts": "$GENERATE 1-2 h$ A 192.0.2.$\n@ WINS x"}});
     assert_eq!(import(&world.root, request.clone()).await.0, 404);
-    (request["create"], request["dry_run"]) = (json!(true), json!(true));
+    request["create"] = json!(true);
+    request["dry_run"] = json!(true);
     assert_eq!(import(&world.operator, request.clone()).await.0, 404);
     let (_, planned) = import(&world.root, request.clone()).await;
     assert_eq!(planned["diff"].as_array().unwrap().len(), 4, "{planned}");
@@ -376,7 +380,8 @@ async fn an_import_creates_the_zone_and_reports_what_it_did() {
     world.server.stop().await;
 }
 
-/// flashdns-core's tests compare what is read with named-compilezone.
+/// Imports each sample file, and checks that the export equals the parsed file. The tests of flashdns-core
+/// compare the parser with named-compilezone.
 async fn every_sample_is_stored_as_it_is_read(world: &World) {
     let apex = "example.com".parse().unwrap();
     let samples = concat!(env!("CARGO_MANIFEST_DIR"), "/../flashdns-core/tests/zonefiles");

@@ -1,4 +1,4 @@
-//! Questions of guests about names that are kept elsewhere.
+//! Tests of forwarding and caching guests' queries for external names.
 
 use crate::common::{Bed, dig_until};
 use crate::primaries::{Primary, zones};
@@ -22,7 +22,7 @@ async fn names_of_others_are_asked_for_and_kept() {
     config.flashdns.listen_dns = vec![address];
     config.flashdns.forward = ForwardConfig {
         networks: vec!["127.0.0.1/32".to_owned()],
-        // Nobody is there, nor at the first server of the zone.
+        // Nothing listens on port 1, so the default upstream and the zone's first upstream both fail.
         upstreams: vec!["127.0.0.1:1".to_owned()],
         zones: vec![ForwardZoneConfig {
             name: zone.clone(),
@@ -42,7 +42,7 @@ async fn names_of_others_are_asked_for_and_kept() {
         "{}",
         found.text
     );
-    // What is too long for a datagram comes over TCP on both ways.
+    // An answer that is too long for a datagram uses TCP, both from the upstream and to the client.
     let long = format!("long.{zone}");
     let cut = server.dig(&[&long, "TXT", "+ignore"]);
     assert!(cut.flags.contains("tc") && cut.answer.is_empty(), "{}", cut.text);
@@ -56,7 +56,8 @@ async fn names_of_others_are_asked_for_and_kept() {
         none.text
     );
 
-    // Not for others, nor without being asked to, nor for names that would be here.
+    // Queries are not forwarded for clients outside `networks`, without the RD flag, or for names in local
+    // zones.
     for (words, status, flags) in [
         (vec![&*www, "A", "-b", "127.0.0.2"], "REFUSED", "qr rd"),
         (vec![&*www, "A", "+norecurse"], "REFUSED", "qr"),
@@ -72,7 +73,7 @@ async fn names_of_others_are_asked_for_and_kept() {
         );
     }
 
-    // An alias here to a name there: guests' libraries follow none themselves.
+    // The server follows a local CNAME to an external name, because guests' stub resolvers do not.
     let target: flashdns_core::DnsName = www.parse().unwrap();
     let target: String = target.wire().iter().map(|byte| format!("{byte:02x}")).collect();
     let alias = format!("{{\"version\":1,\"sets\":[{{\"type\":5,\"ttl_s\":60,\"data\":[\"{target}\"]}}]}}");
@@ -85,12 +86,12 @@ async fn names_of_others_are_asked_for_and_kept() {
         .await;
     }
 
-    // An ALIAS to a name there: its addresses stand here, for everybody.
+    // An ALIAS to an external name is answered authoritatively, for all clients.
     let value =
         format!("{{\"version\":1,\"sets\":[{{\"type\":65401,\"ttl_s\":60,\"data\":[\"{target}\"]}}]}}");
     let key = "/flashdns/v1/zones/hearth.internal./names/hearth.internal.";
     bed.store.put(key, value).await.unwrap();
-    // While they are not known, a stranger has to come over TCP for them.
+    // Until the target's addresses are cached, a client outside `networks` must retry over TCP.
     let words = [
         "hearth.internal",
         "AAAA",
@@ -122,7 +123,7 @@ async fn names_of_others_are_asked_for_and_kept() {
         none.text
     );
 
-    // The server is gone; what it said is still good.
+    // Cached answers are still served after the upstream has stopped.
     drop(upstream);
     for words in [[&*www, "A", "+notcp"], [&*www, "A", "+tcp"]] {
         assert_eq!(server.dig(&words).answer.len(), 1);

@@ -1,5 +1,5 @@
-//! Guests as their nodes ask for them: what they see, and that one does not take the places of the others. All of it is watched by
-//! a dnstap listener.
+//! Tests of guest queries as nodes relay them: which names each guest sees, and that one guest cannot starve
+//! the others. A dnstap listener records the traffic.
 
 use std::{
     io::{Read, Write},
@@ -35,7 +35,7 @@ fn question(name: &str, rtype: Rtype, id: [u8; 2]) -> Vec<u8> {
     Asked::new(name.parse().unwrap(), rtype).query(id)
 }
 
-/// A node of this machine, which asks for its guests.
+/// Simulates a node on this host that relays its guests' queries.
 pub(crate) struct Node {
     udp: UdpSocket,
     server: SocketAddr,
@@ -58,7 +58,8 @@ impl Node {
             .unwrap();
     }
 
-    /// The reply's code and bytes, the same over both transports.
+    /// Sends the query over UDP and TCP, and asserts that the replies are equal. Returns the response code
+    /// and the reply.
     pub(crate) fn ask(&self, origin: &Origin, name: &str, rtype: Rtype) -> (u8, Vec<u8>) {
         let question = question(name, rtype, ID);
         self.send(origin, &question);
@@ -76,7 +77,7 @@ impl Node {
             &u16::try_from(question.len()).unwrap().to_be_bytes()[..],
             &question,
         ];
-        // In parts, as a network may deliver it.
+        // Write in small chunks, because a network may split the stream anywhere.
         for part in framed.concat().chunks(9) {
             stream.write_all(part).unwrap();
         }
@@ -93,7 +94,8 @@ fn holds(reply: &[u8], bytes: &[u8]) -> bool {
     reply.windows(bytes.len()).any(|part| part == bytes)
 }
 
-/// Takes dnstap messages into a file until the server ends; gives what `dnstap-read` makes of it.
+/// Starts a dnstap listener, and returns its socket path and thread. When the server disconnects, the thread
+/// returns the captured messages as `dnstap-read` prints them.
 fn listen(folder: &Path) -> (PathBuf, JoinHandle<String>) {
     let socket = folder.join("tap.sock");
     let file = folder.join("tap");
@@ -107,7 +109,7 @@ fn listen(folder: &Path) -> (PathBuf, JoinHandle<String>) {
             stream.read_exact(&mut body).unwrap();
             [&head[..], &body].concat()
         };
-        // READY is answered by ACCEPT, of the same form.
+        // Answer the READY frame with ACCEPT, which differs only in its type.
         let mut accept = control();
         assert_eq!(accept[8..12], [0, 0, 0, 4]);
         accept[11] = 1;
@@ -210,7 +212,7 @@ async fn guests_see_their_own_and_leave_each_other_room() {
             NOERROR,
             Some(b"\x02db\x04shop"),
         ),
-        // What is nobody's here is asked elsewhere, for guests too.
+        // Guests' queries for external names are forwarded. The upstream refuses them.
         (&mine, "elsewhere.example", Rtype::A, SERVFAIL, None),
     ] {
         let (got, reply) = node.ask(origin, name, rtype);
@@ -219,7 +221,8 @@ async fn guests_see_their_own_and_leave_each_other_room() {
     }
     assert_eq!(server.dig(&["db.shop.hearth.internal", "A"]).status, "NXDOMAIN");
 
-    // One asks and asks for what nobody answers. Each hundred is known to have been taken when the question behind it is answered.
+    // One guest floods an upstream that never answers. The other guest's query after each batch confirms that
+    // the server has read the batch.
     for hundred in 0..30 {
         for number in 0..100 {
             let name = format!("n{hundred}x{number}.silent.example");

@@ -1,4 +1,4 @@
-//! What a server costs that nobody asks: memory, and how often it wakes.
+//! Tests the cost of an idle server: its memory use, and how often its threads wake up.
 
 use std::{
     collections::BTreeMap,
@@ -13,12 +13,13 @@ use crate::common::{Bed, dig_until};
 use flashdns_server::{Config, Server};
 use hearth_service::tasks::Tasks;
 
-/// Private memory of the idle process.
+/// Limit for the idle process's private memory.
 const MAX_MEMORY_KIB: u64 = 30 * 1024;
 const WINDOW: Duration = Duration::from_secs(10);
 const CONFIG: &str = "FLASHDNS_IDLE_CONFIG";
 
-/// Not a test: the process that the test below looks at. It is this program again, with a configuration.
+/// Not a test: the entry point of the server process that the test below measures. That test runs this binary
+/// again, with the configuration's path in the environment.
 #[tokio::test]
 #[ignore = "entry point of a child process"]
 async fn child() {
@@ -47,7 +48,8 @@ impl Idle {
         line.split_whitespace().nth(1).unwrap().parse().unwrap()
     }
 
-    /// Times each thread has gone to sleep so far, by its ID: threads of the blocking pool come and go.
+    /// Returns each thread's name and number of voluntary context switches. The key is the thread ID, because
+    /// threads of the blocking pool start and exit during the test.
     fn sleeps(&self) -> BTreeMap<OsString, (String, u64)> {
         let tasks = fs::read_dir(format!("/proc/{}/task", self.0.id())).unwrap();
         let read = |task: fs::DirEntry| {
@@ -116,12 +118,13 @@ async fn an_idle_server_is_small_and_sleeps() {
     println!("idle: {memory} KiB private; wake-ups in {WINDOW:?}: {woken:?}");
     assert!(memory < MAX_MEMORY_KIB, "{memory} KiB");
     let all: u64 = woken.iter().map(|(_, times)| times).sum();
-    // The policy watch proves its freshness once a second; timer, request and reply are a wake-up each.
+    // The policy watch checks its freshness once a second. The timer, the request and the reply each cause a
+    // wake-up.
     assert!(all <= 8 * WINDOW.as_secs(), "{woken:?}");
     for (name, times) in &woken {
         assert!(
             name != "dns-udp" || *times == 0,
-            "a thread that answers woke without a query: {woken:?}"
+            "a UDP thread woke without a query: {woken:?}"
         );
     }
 }

@@ -1,4 +1,5 @@
-//! PowerDNS's API, used by a client of our own, by octoDNS, lego and certbot, and compared with PowerDNS.
+//! Tests of the PowerDNS API: with direct requests, with octoDNS, lego and certbot, and in comparison with
+//! PowerDNS itself.
 
 mod acme;
 mod differential;
@@ -26,11 +27,11 @@ fn has_programs(programs: &[&str]) -> bool {
         .is_none()
 }
 
-/// A foreign server that ends with the test.
+/// A third-party server process that is killed on drop.
 struct Daemon(Child);
 
 impl Daemon {
-    /// Waits until it listens on a port.
+    /// Spawns `command`, and waits until it listens on `port`.
     async fn start(command: &mut Command, port: u16) -> Self {
         let mut daemon = Self(
             command
@@ -62,11 +63,12 @@ impl Drop for Daemon {
 struct World {
     bed: Bed,
     server: Running,
-    /// API keys: of an operator of the project, and of one who only looks.
+    /// API key of the project's operator.
     operator: String,
     viewer: String,
-    /// API keys of the project's administrator, and of the cluster's.
+    /// API key of the project's administrator.
     owner: String,
+    /// API key of the cluster's administrator.
     admin: String,
     owner_token: String,
 }
@@ -118,7 +120,7 @@ impl World {
         })
     }
 
-    /// Another API key of the project's administrator.
+    /// Creates another API key for the project's administrator.
     async fn key(&self, request: Value) -> String {
         create_key(&self.bed, &self.server, &self.owner_token, request).await
     }
@@ -155,6 +157,7 @@ impl World {
     }
 }
 
+/// Builds an RRset change that sets `contents`, or deletes the RRset if `contents` is empty.
 fn set(name: &str, rtype: &str, contents: &[&str]) -> Value {
     let records: Vec<Value> = contents
         .iter()
@@ -190,7 +193,7 @@ async fn a_patch_is_made_wholly_or_not_at_all() {
     assert_eq!(world.patch(json!([set("site", "ALIAS", &[])])).await.0, 204);
     assert_eq!(world.short("site", "A"), "");
 
-    // One thing wrong: nothing is done.
+    // One invalid RRset rejects the whole request.
     for (wrong, why) in [
         (set("x", "A", &["192.0.2"]), "192.0.2"),
         (set("x.other", "A", &["bad"]), "bad"),
@@ -211,7 +214,7 @@ async fn a_patch_is_made_wholly_or_not_at_all() {
         assert_eq!(world.short("good", "A"), "");
     }
     absent_records_are_not_empty_records(&world).await;
-    // From other types to CNAME in one request, in either order.
+    // One request can replace other types with a CNAME, even if the CNAME comes before the deletions.
     let swap = [
         set("www", "CNAME", &["x.example."]),
         set("www", "A", &[]),
@@ -230,7 +233,7 @@ async fn a_patch_is_made_wholly_or_not_at_all() {
         .collect();
     kinds.sort_unstable();
     assert_eq!(kinds, ["CNAME", "MX", "NS", "SOA"]);
-    // A set again as it is shown changes nothing, that of the server itself too.
+    // Sending the RRsets back unchanged is a no-op, even for those that the server generates.
     let same: Vec<Value> = shown["rrsets"]
         .as_array()
         .unwrap()
@@ -257,41 +260,49 @@ async fn a_patch_is_made_wholly_or_not_at_all() {
 async fn absent_records_are_not_empty_records(world: &World) {
     let comments = json!([{"content": "ticket 7", "account": "ops"}]);
     let other = json!([{"content": "192.0.2.9"}]);
-    let (kept, no_change) = ("192.0.2.7\n", "No change for RRset kept.p.hearth.internal. IN A");
-    // Change type and further fields; the status, the error, and what the name resolves to afterwards.
+    let unchanged = "192.0.2.7\n";
+    let no_change = "No change for RRset kept.p.hearth.internal. IN A";
+    // Each case has the change type and the other fields of the RRset, then the expected status, error and
+    // addresses.
     for (changetype, mut rrset, status, error, left) in [
-        ("REPLACE", json!({"comments": comments}), 204, "", kept),
-        ("REPLACE", json!({"comments": []}), 204, "", kept),
+        ("REPLACE", json!({"comments": comments}), 204, "", unchanged),
+        ("REPLACE", json!({"comments": []}), 204, "", unchanged),
         (
             "REPLACE",
             json!({"comments": comments, "records": null, "ttl": 5}),
             204,
             "",
-            kept,
+            unchanged,
         ),
-        ("REPLACE", json!({}), 422, no_change, kept),
-        ("REPLACE", json!({"ttl": 5}), 422, no_change, kept),
+        ("REPLACE", json!({}), 422, no_change, unchanged),
+        ("REPLACE", json!({"ttl": 5}), 422, no_change, unchanged),
         (
             "REPLACE",
             json!({"ttl": 5, "record": other}),
             422,
             no_change,
-            kept,
+            unchanged,
         ),
         (
             "REPLACE",
             json!({"ttl": 5, "records": null, "comments": null}),
             422,
             no_change,
-            kept,
+            unchanged,
         ),
-        ("REPLACE", json!({"ttl": 5, "records": {}}), 422, "records", kept),
+        (
+            "REPLACE",
+            json!({"ttl": 5, "records": {}}),
+            422,
+            "records",
+            unchanged,
+        ),
         (
             "REPLACE",
             json!({"ttl": 5, "records": [{"contents": "192.0.2.9"}]}),
             422,
             "content",
-            kept,
+            unchanged,
         ),
         ("REPLACE", json!({"ttl": 5, "records": []}), 204, "", ""),
         ("DELETE", json!({}), 204, "", ""),
@@ -387,7 +398,8 @@ async fn rest(world: &World, zone: &str) {
     }
 }
 
-/// A Python environment with octoDNS and its provider, when there is one or it can be made.
+/// Returns a Python environment with octoDNS and its PowerDNS provider, creating it if necessary. Skips the
+/// test if that fails.
 fn octodns() -> Option<PathBuf> {
     if let Some(folder) = std::env::var_os("HEARTH_OCTODNS") {
         return Some(folder.into());
@@ -414,7 +426,7 @@ fn octodns() -> Option<PathBuf> {
     if is_made {
         return Some(folder);
     }
-    skip("octodns and octodns-powerdns cannot be had from PyPI (python3 -m venv, pip)");
+    skip("octodns and octodns-powerdns cannot be installed from PyPI (python3 -m venv, pip)");
     None
 }
 
@@ -438,7 +450,7 @@ fn sync(world: &World, octodns: &Path, zone: &str, records: &str) -> String {
     let output = Command::new(octodns.join("bin/octodns-sync"))
         .args(["--doit", "--force", "--config-file"])
         .arg(&file)
-        // What its HTTP library would take in place of the configuration.
+        // octoDNS's HTTP library would prefer these variables to `ssl_verify`.
         .env_remove("REQUESTS_CA_BUNDLE")
         .env_remove("CURL_CA_BUNDLE")
         .env("NO_PROXY", "*")
@@ -535,14 +547,14 @@ async fn octodns_brings_a_zone_to_what_its_files_say() {
     assert_eq!(world.short("x.wild", "AAAA"), "2001:db8::1\n");
     let second = sync(&records);
     assert!(second.contains("No changes were planned"), "{second}");
-    // Types that change places at one name, and names that go.
+    // Replace types at existing names, and delete the other names.
     let third =
         sync("---\nwww:\n  type: CNAME\n  value: mail.example.\nalias:\n  type: A\n  value: 192.0.2.9\n");
     assert!(third.contains("Delete") && third.contains("Create"), "{third}");
     assert_eq!(world.short("www", "A"), "mail.example.\n");
     assert_eq!(world.short("alias", "A"), "192.0.2.9\n");
     assert_eq!(world.short("mail", "MX"), "");
-    // No tool takes a running VM for something to delete.
+    // The record of a running VM is hidden from octoDNS, so it is not deleted.
     assert_eq!(world.short("vm", "A"), "10.77.0.9\n");
     world.server.stop().await;
 }

@@ -1,4 +1,5 @@
-//! FlashDNS as a secondary of NSD, Knot and BIND: their zones, their changes, their end.
+//! Tests of FlashDNS as a secondary of NSD, Knot and BIND: initial transfers, changes, expiry, catalogs and
+//! promotion.
 
 use std::{
     collections::HashMap,
@@ -71,15 +72,15 @@ impl World {
             .await
     }
 
-    /// Looks at primaries that came to this.
+    /// Returns the number of zone refreshes that had this outcome.
     async fn refreshes(&self, outcome: &str) -> u64 {
         let name = format!("flashdns_refreshes_total{{outcome=\"{outcome}\"}}");
         self.server.metric(&self.bed.pki, &name).await
     }
 
-    /// Waits until a zone here is as its primary has it.
+    /// Waits until this server's copy of `zone` equals the primary's.
     async fn same(&self, zone: &str, primary: &Primary) {
-        wait::until_async(&format!("{zone} is as on the primary"), PATIENCE, async || {
+        wait::until_async(&format!("{zone} matches the primary"), PATIENCE, async || {
             let theirs = records(primary.server.address, zone, &["-y", primary.key()]);
             let ours = records(self.server.dns, zone, &[]);
             wait::require(theirs == ours && ours.len() > 2, || {
@@ -103,7 +104,7 @@ async fn zones_of_other_servers_are_followed_and_forgotten_when_they_are_too_old
     for kind in &kinds {
         let primary = Primary::start(*kind, folder.path(), world.server.dns, KEY, SECRET);
         for name in zones(*kind) {
-            // The first one does not answer.
+            // The first primary is unreachable.
             let addresses = ["127.0.0.1:1".to_owned(), primary.server.address.to_string()];
             let zone = json!({"name": name, "primaries": addresses, "key": KEY});
             let (status, text) = world.call("POST", "/v1/zones", Some(zone.clone())).await;
@@ -124,7 +125,7 @@ async fn zones_of_other_servers_are_followed_and_forgotten_when_they_are_too_old
             );
         }
     }
-    // They say that something changed: by its SOA one would look again in an hour.
+    // The changes must arrive through NOTIFY, because the SOA's refresh interval is an hour.
     let before = world.refreshes("changes").await;
     for address in ["192.0.2.2", "192.0.2.3"] {
         for primary in &mut primaries {
@@ -146,7 +147,7 @@ async fn zones_of_other_servers_are_followed_and_forgotten_when_they_are_too_old
         changes >= 2 * able as u64
     })
     .await;
-    println!("{changes} transfers by changes");
+    println!("{changes} incremental transfers");
     assert!(changes >= 2 * able as u64, "{changes}");
 
     let Some(primary) = primaries.first() else { return };
@@ -165,7 +166,8 @@ async fn zones_of_other_servers_are_followed_and_forgotten_when_they_are_too_old
         of_copies.filter(|zone| zone["kind"] == "secondary" && zone["copy"]["refreshed_s"].is_u64());
     assert_eq!(of_copies.count(), 2 * kinds.len(), "{text}");
 
-    // All of them are gone. What is still good is answered from, also after a restart; the rest is refused.
+    // Stop all primaries. Zones that have not expired are still served, even after a restart; expired zones
+    // are refused.
     drop(primaries);
     let World {
         bed,
@@ -225,7 +227,7 @@ async fn what_cannot_be_copied_is_said() {
         let (status, text) = world.call("POST", "/v1/zones", Some(zone)).await;
         assert!(status == 400 && text.contains(why), "{status} {text}");
     }
-    // Nobody is there: that is seen in the list.
+    // The zone list reports an unreachable primary.
     let zone = json!({"name": "a.example", "primaries": ["127.0.0.1:1"]});
     assert_eq!(world.call("POST", "/v1/zones", Some(zone)).await.0, 201);
     wait::until_async("the failure is shown", PATIENCE, async || {
@@ -234,7 +236,8 @@ async fn what_cannot_be_copied_is_said() {
     })
     .await;
     assert!(world.refreshes("failed").await > 0);
-    // Who is no primary of a zone is not heard.
+    // A NOTIFY from a host that is not a primary gets REFUSED (5), and one for an unknown zone gets NOTAUTH
+    // (9).
     let notify = b"\xbe\xef\x20\0\0\x01\0\0\0\0\0\0\x01a\x07example\0\0\x06\0\x01";
     let socket = std::net::UdpSocket::bind("127.0.0.2:0").unwrap();
     socket.set_read_timeout(Some(PATIENCE)).unwrap();
@@ -252,12 +255,12 @@ async fn what_cannot_be_copied_is_said() {
     world.server.stop().await;
 }
 
-/// A primary that has one zone, of which copies are looked after every two seconds.
+/// Starts a primary with one zone whose SOA has a refresh interval of one second.
 fn small(zone: &str, serial: u32, address: &str) -> SocketAddr {
     serve_zones(serial, 1, &[(zone, &format!("www A {address}"))])
 }
 
-/// The same with several zones, each with its further records.
+/// Starts a minimal TCP primary for `zones`, which are pairs of a name and the records besides SOA and NS.
 pub(crate) fn serve_zones(serial: u32, refresh_s: u32, zones: &[(&str, &str)]) -> SocketAddr {
     let tree = |(zone, records): &(&str, &str)| {
         let text = format!("$TTL 60\n@ SOA ns h {serial} {refresh_s} 1 600 5\n@ NS ns.invalid.\n{records}\n");
@@ -319,7 +322,7 @@ async fn a_zone_that_was_made_again_is_another_one_and_all_primaries_count() {
             .unwrap();
     };
     define("again.example", &[small("again.example", 7, "192.0.2.1")]).await;
-    // The first is behind, and goes on saying that there is nothing new.
+    // The first primary has an old serial, and keeps reporting that nothing has changed.
     let both = [
         small("both.example", 7, "192.0.2.1"),
         small("both.example", 8, "192.0.2.3"),
@@ -329,7 +332,8 @@ async fn a_zone_that_was_made_again_is_another_one_and_all_primaries_count() {
     dig_until(server.dns, &["www.again.example", "A"], has("192.0.2.1")).await;
     dig_until(server.dns, &["www.both.example", "A"], has("192.0.2.3")).await;
     server.stop().await;
-    // While it is away the zone is deleted, and made again with what another server has under the same serial.
+    // While the server is down, delete the zone and create it again with a primary that has different data
+    // under the same serial.
     bed.store
         .delete("/flashdns/v1/secondary/again.example.")
         .await
@@ -363,7 +367,7 @@ async fn a_catalog_brings_its_zones() {
         status == 412 && text.contains("member of a catalog"),
         "{status} {text}"
     );
-    // After a restart without the primary, too.
+    // The member is still served after a restart without the primary.
     drop(primary);
     let World {
         bed,
@@ -443,7 +447,7 @@ async fn copies_outlast_changed_settings_and_restarts_and_are_promoted() {
             .contains(&gone.to_string())
     );
 
-    // The promotion asks this primary once more, and must not take its older zone.
+    // The promotion refreshes from this primary once more, and must not accept its older serial.
     let stale = json!({"primaries": [small("plain.example", 3, "192.0.2.9")]});
     call(&world, "PATCH", "/plain.example", Some(stale)).await;
     for zone in ["plain.example", "a.example", "c.example", "catalog.test"] {
@@ -498,7 +502,7 @@ async fn a_large_catalog_loads_beside_a_silent_primary_and_reports_what_it_leave
     assert_eq!(
         records(world.server.dns, "corp.test", &[]).len(),
         3,
-        "the zones below are not part of it"
+        "the transfer must not include child zones"
     );
 
     let only_silent = json!({"primaries": [silent.local_addr().unwrap()]});

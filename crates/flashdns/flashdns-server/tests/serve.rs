@@ -1,4 +1,4 @@
-//! The running server: names of VMs come and go, restarts, outages, counters.
+//! Tests of the running server: publishing and removing VM names, restarts, Chainfire outages and metrics.
 
 use std::{
     io::{Read, Write},
@@ -12,7 +12,7 @@ use test_env::wait;
 use crate::common;
 use crate::common::{Bed, Proxy, Running, dig_until, installed, skip};
 
-/// Time in which a change must be visible, by docs/benchmarks.md.
+/// The time within which a change must be visible, according to docs/benchmarks.md.
 const VISIBLE: Duration = Duration::from_millis(100);
 
 #[tokio::test(flavor = "multi_thread")]
@@ -140,7 +140,7 @@ async fn a_change_is_visible_on_every_server_within_100_ms() {
         at(100),
         delays.len()
     );
-    // The machine may be busy with other tests: the typical delay is what is promised here.
+    // Only the median is asserted, because other tests may be loading the host.
     assert!(at(50) < VISIBLE, "median {:?}", at(50));
     for server in servers {
         server.stop().await;
@@ -157,7 +157,7 @@ fn query(name: &str) -> Vec<u8> {
     query
 }
 
-/// Response code of an A query for a VM.
+/// Sends an A query for a VM, and returns the response code.
 fn ask(socket: &UdpSocket, name: &str) -> u8 {
     socket.send(&query(name)).unwrap();
     let mut reply = [0; 512];
@@ -179,7 +179,7 @@ async fn a_restart_without_the_store_answers_from_the_last_state() {
     assert_eq!(
         server.dig(&words).answer.len(),
         1,
-        "an outage of the store must not be noticed"
+        "a Chainfire outage must not affect answers"
     );
     server.stop().await;
 
@@ -211,19 +211,24 @@ async fn after_a_crash_the_saved_state_is_only_the_fallback() {
     bed.publish("web", &["10.77.0.5"]).await;
     let words = ["web.default.hearth.internal", "A"];
     let file = bed.data.path().join("state");
-    // A save that fails is repeated without a further change.
+    // A directory at the file's path makes the first save fail. The save must be retried without a further
+    // change.
     std::fs::create_dir(&file).unwrap();
     let server = bed.serve().await;
     dig_until(server.dns, &words, |answer| answer.answer.len() == 1).await;
     std::fs::remove_dir(&file).unwrap();
     server.stop().await;
 
+    // Simulate a crash by removing the marker of a clean shutdown.
     std::fs::remove_file(bed.data.path().join("stopped")).unwrap();
     bed.chainfire.kill_all();
     let started = Instant::now();
     let server = bed.serve().await;
     dig_until(server.dns, &words, |answer| answer.answer.len() == 1).await;
-    assert!(started.elapsed().as_secs() >= 3, "it did not wait for Chainfire");
+    assert!(
+        started.elapsed().as_secs() >= 3,
+        "the server did not wait for Chainfire"
+    );
     server.stop().await;
 }
 
@@ -290,13 +295,13 @@ async fn after_an_outage_with_compaction_the_state_is_right_again() {
     assert_eq!(server.dig(&["-x", "10.77.0.1"]).status, "NXDOMAIN");
     assert_eq!(server.dig(&[&a("stays"), "A", "+short"]).text.trim(), "10.77.0.4");
     feeds(&server, &bed, 2).await;
-    // A quiet store is not a lost one.
+    // A period without changes must not be mistaken for a lost connection to Chainfire.
     tokio::time::sleep(Duration::from_secs(12)).await;
     feeds(&server, &bed, 2).await;
     server.stop().await;
 }
 
-/// Waits until the server says that it follows so many sources.
+/// Waits until the `flashdns_feeds` metric reports this number of live feeds.
 async fn feeds(server: &Running, bed: &Bed, wanted: u64) {
     wait::until_async(
         &format!("there are {wanted} feeds"),

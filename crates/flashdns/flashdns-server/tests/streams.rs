@@ -1,4 +1,4 @@
-//! TCP as hostile and slow clients speak it.
+//! Tests of how the server handles slow, malformed and hostile TCP and UDP clients.
 
 use std::{
     io::{Read, Write},
@@ -11,7 +11,7 @@ use test_env::wait;
 use crate::common;
 use crate::common::{Bed, dig_until};
 
-/// A SOA query for the internal zone.
+/// Builds an SOA query for the internal zone.
 fn query() -> Vec<u8> {
     let mut query = vec![0x12, 0x34, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     query.extend(b"\x06hearth\x08internal\x00\x00\x06\x00\x01");
@@ -28,7 +28,7 @@ fn connect(server: SocketAddr) -> TcpStream {
     stream
 }
 
-/// Reads one reply; `None` when the server has closed.
+/// Reads one reply. Returns `None` if the server has closed the connection.
 fn reply(stream: &mut TcpStream) -> Option<Vec<u8>> {
     let mut length = [0; 2];
     stream.read_exact(&mut length).ok()?;
@@ -60,7 +60,7 @@ async fn streams_are_cut_into_queries_and_closed_when_hopeless() {
 
     for hopeless in [
         &[0, 0][..],
-        // A query of that length; an update may be as long.
+        // A length of 65535 is allowed for an update, but this header starts a query.
         &[0xff, 0xff, 0xbe, 0xef, 0x01],
         &framed(b"short"),
         &framed(&[0x80; 40]),
@@ -87,13 +87,13 @@ async fn greedy_clients_do_not_keep_others_out() {
     })
     .await;
 
-    // One that asks without ever reading.
+    // A client that sends queries and never reads the replies.
     let mut deaf = connect(server.dns);
     deaf.set_write_timeout(Some(Duration::from_millis(500))).unwrap();
     let many = framed(&query()).repeat(2000);
     while deaf.write_all(&many).is_ok() {}
 
-    // As many idle connections as one address may have; the next one is closed.
+    // Open more idle connections than one address may have. The server closes the excess.
     let mut idle: Vec<TcpStream> = (0..200).map(|_| connect(server.dns)).collect();
     let refused = idle.iter_mut().rev().take(60).all(|stream| {
         let _ = stream.write_all(&framed(&query()));
@@ -102,7 +102,7 @@ async fn greedy_clients_do_not_keep_others_out() {
     assert!(refused, "one address has more connections than allowed");
     assert_eq!(server.metric(&bed.pki, "flashdns_tcp_connections").await, 128);
 
-    // Everybody else is served.
+    // Other clients are still served.
     assert_eq!(server.dig(&["hearth.internal", "SOA"]).status, "NOERROR");
     assert_eq!(
         server

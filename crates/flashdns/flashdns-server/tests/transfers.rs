@@ -1,4 +1,5 @@
-//! Zones to other servers: signatures, rights, and NSD, Knot and BIND as real secondaries.
+//! Tests of outbound zone transfers: TSIG signatures, permissions, and NSD, Knot and BIND as real
+//! secondaries.
 
 use std::{
     net::{SocketAddr, UdpSocket},
@@ -19,7 +20,7 @@ use test_env::wait;
 
 const DOMAIN: &str = "hearth.internal.";
 const REVERSE: &str = "77.10.in-addr.arpa.";
-/// Every how manieth edit meets a store whose leader was just killed.
+/// Chainfire's leader is killed once in this number of edits.
 const KILL_EVERY: usize = 30;
 
 struct World {
@@ -72,7 +73,7 @@ impl World {
         }
     }
 
-    /// An administrator's request, again and again while the store cannot be asked. Its status.
+    /// Sends a request as the administrator, retrying while Chainfire is unavailable. Returns the status.
     async fn change(&self, method: &str, path: &str, body: Option<Value>) -> u16 {
         wait::until_async(&format!("{method} {path}"), PATIENCE, async || {
             let call = self
@@ -84,7 +85,7 @@ impl World {
         .await
     }
 
-    /// Stops the server, does something, and starts it at the same address with the same data.
+    /// Stops the server, runs `meanwhile`, and restarts the server with the same address and data directory.
     async fn restart(self, meanwhile: impl AsyncFnOnce(&Bed)) -> Self {
         self.server.stop().await;
         meanwhile(&self.bed).await;
@@ -93,7 +94,7 @@ impl World {
         Self { server, ..self }
     }
 
-    /// Makes a key; its secret.
+    /// Creates a TSIG key, and returns its secret.
     async fn key(&self, token: &str, key: Value) -> String {
         let (status, text) = self
             .server
@@ -108,7 +109,7 @@ impl World {
         self.server.dig(words)
     }
 
-    /// Transfers with a key (none: an empty name) that came to this.
+    /// Returns the number of transfers with this key and outcome. The key is empty for transfers without one.
     async fn transfers(&self, key: &str, outcome: &str) -> u64 {
         let name = format!("flashdns_transfers_total{{key=\"{key}\",outcome=\"{outcome}\"}}");
         self.server.metric(&self.bed.pki, &name).await
@@ -148,7 +149,7 @@ async fn only_good_signatures_of_keys_for_transfers_get_a_zone() {
         let zone = world.dig(&[DOMAIN, "AXFR", "-y", &signed]).text;
         assert!(zone.contains("www.hearth.internal.\t60"), "{algorithm}: {zone}");
         assert!(!zone.contains("verify"), "{algorithm}: {zone}");
-        // An ordinary question, over both transports, is answered with a signature that dig checks.
+        // An ordinary query gets a signed reply over both transports, and dig verifies the signature.
         for transport in ["+notcp", "+tcp"] {
             let answer = world.dig(&["www.hearth.internal", "A", transport, "-y", &signed]);
             assert_eq!(
@@ -171,7 +172,8 @@ async fn only_good_signatures_of_keys_for_transfers_get_a_zone() {
         );
         let zone = world.dig(&[DOMAIN, "AXFR", "-y", &wrong]).text;
         assert!(!zone.contains("www."), "{zone}");
-        // An hour ago: BADTIME, signed, with the server's time behind it (RFC 8945, 5.2.3).
+        // A query signed an hour ago gets a signed BADTIME error that includes the server's time (RFC 8945,
+        // 5.2.3).
         let secret = STANDARD.decode(&secret).unwrap();
         let algorithm = Algorithm::named(algorithm).unwrap();
         let key = Arc::new(Key::new(name.parse().unwrap(), algorithm, &secret));
@@ -196,7 +198,7 @@ async fn only_good_signatures_of_keys_for_transfers_get_a_zone() {
     );
     assert!(world.dig(&[DOMAIN, "AXFR"]).text.contains("Transfer failed"));
 
-    // A key without that right, and who may not give it.
+    // A key without the transfer permission cannot transfer, and an operator cannot create a key that has it.
     let secret = world.key(&world.operator, json!({"name": "plain."})).await;
     let plain = format!("hmac-sha256:plain.:{secret}");
     assert!(
@@ -229,7 +231,7 @@ async fn only_good_signatures_of_keys_for_transfers_get_a_zone() {
         assert!(status >= 400 && text.contains(why), "{status} {text}");
     }
 
-    // Keys are kept sealed, and seen by their owner.
+    // Secrets are stored encrypted, and an operator sees only their own keys.
     let stored = world
         .bed
         .store
@@ -298,7 +300,7 @@ async fn a_network_may_transfer_and_gets_changes() {
     let lines: Vec<&str> = changes.lines().filter(|line| !line.starts_with(';')).collect();
     let soas = lines.iter().filter(|line| line.contains("SOA")).count();
     assert_eq!((lines.len(), soas), (5, 4), "{changes}");
-    // Who has everything, or more than that, is told so with the SOA alone.
+    // A client with the current serial, or a newer one, gets only the SOA.
     for serial in [now.parse::<u32>().unwrap(), now.parse::<u32>().unwrap() + 5] {
         let current = world
             .dig(&[DOMAIN, &format!("IXFR={serial}"), "+noall", "+answer"])
@@ -306,7 +308,7 @@ async fn a_network_may_transfer_and_gets_changes() {
         let lines = current.lines().filter(|line| line.contains("SOA")).count();
         assert_eq!(lines, 1, "{current}");
     }
-    // An unknown past: the whole zone. A zone that is not here: refused.
+    // An unknown serial gets the full zone. A name that is not a served zone is refused.
     let whole = world.dig(&[DOMAIN, "IXFR=1", "+noall", "+answer"]).text;
     assert!(
         whole.lines().count() > 5 && whole.contains("web.default"),
@@ -315,7 +317,7 @@ async fn a_network_may_transfer_and_gets_changes() {
     for zone in ["web.default.hearth.internal.", "example."] {
         assert!(world.dig(&[zone, "AXFR"]).text.contains("Transfer failed"));
     }
-    // Over UDP changes are told by the SOA alone.
+    // IXFR over UDP is answered with only the SOA.
     let udp = world.dig(&[DOMAIN, &asked, "+notcp", "+noall", "+answer"]).text;
     assert!(
         udp.lines().filter(|line| line.contains("SOA")).count() >= 1,
@@ -324,7 +326,7 @@ async fn a_network_may_transfer_and_gets_changes() {
     world.server.stop().await;
 }
 
-/// The records of an incremental transfer, in their order.
+/// Returns the records of an incremental transfer, in order.
 fn changes(server: SocketAddr, zone: &str, from: &str) -> Vec<String> {
     let text = common::dig(server, &[zone, &format!("IXFR={from}"), "+noall", "+answer"]).text;
     let lines = text.lines().filter(|line| !line.starts_with(';'));
@@ -342,7 +344,7 @@ async fn every_server_knows_the_changes_before_its_start() {
         dig_until(server, &[&name, "A"], |answer| answer.answer.len() == 1).await;
         published
     };
-    // Its own first entries raise the serial too.
+    // Wait for the entries that the server writes at its first start, because they also raise the serial.
     let deadline = Instant::now() + PATIENCE;
     for key in ["cookies", "served"] {
         let key = format!("/flashdns/v1/{key}");
@@ -365,10 +367,10 @@ async fn every_server_knows_the_changes_before_its_start() {
     .await;
     let third = world.serial(DOMAIN);
     let told = changes(world.server.dns, DOMAIN, &first);
-    // The new SOA, two changes of one record with their SOAs, the new SOA.
+    // The current SOA, two one-record changes with two SOAs each, and the current SOA again.
     assert_eq!(told.len(), 8, "{told:?}");
 
-    // A server that was never there before, and the same one again, which missed a change.
+    // A new server, and the first server after it has missed a change, must send the same IXFR.
     let other = tempfile::tempdir().unwrap();
     let mut config = world.config.clone();
     config.service.data_dir = other.path().to_owned();
@@ -397,7 +399,7 @@ async fn every_server_knows_the_changes_before_its_start() {
     world.server.stop().await;
 }
 
-/// One change by the API, or of the VMs.
+/// Makes one random change, either through the API or by publishing a VM.
 async fn edit(world: &World, dice: &mut Dice) {
     let name = format!("n{}.p.{DOMAIN}", dice.roll(12));
     let zone = "/v1/zones/p.hearth.internal./records";
@@ -431,21 +433,21 @@ async fn edit(world: &World, dice: &mut Dice) {
     world.change("POST", zone, Some(body)).await;
 }
 
-/// Adds a record that nobody takes away; its line in a list of [`records`].
+/// Adds a record that no random edit deletes, and returns its line as [`records`] lists it.
 async fn keep(world: &World, number: usize) -> String {
     let name = format!("kept{number}.p.{DOMAIN}");
     let body = json!({"name": name, "type": "A", "ttl_s": 60, "data": "192.0.2.7"});
     let status = world
         .change("POST", "/v1/zones/p.hearth.internal./records", Some(body))
         .await;
-    // 409: the store had it before it lost its leader, and the answer was lost with that.
+    // 409 means that Chainfire committed the record, but the response was lost with the leader.
     assert!(matches!(status, 201 | 409), "{status}");
     format!("{name} 60 in a 192.0.2.7")
 }
 
-/// Waits until the secondaries have what the server has.
+/// Waits until the secondaries have the same records as the server.
 fn same(world: &World, servers: &[Secondary]) {
-    // A VM that was just published may come between two looks: what counts is that they become equal.
+    // A VM that was just published may appear between the two reads, so retry until they are equal.
     wait::until("the secondaries have the same records", PATIENCE, || {
         let serial = world.serial(DOMAIN);
         for zone in [DOMAIN, REVERSE] {
@@ -467,14 +469,14 @@ fn same(world: &World, servers: &[Secondary]) {
     });
 }
 
-/// Transfers to a secondary since the server's start: by changes, whole.
+/// Returns the number of incremental and of full transfers to a secondary since the server started.
 async fn counts(world: &World, server: &Secondary) -> (u64, u64) {
     let key = format!("{}.", server.kind.name());
     let counts = (
         world.transfers(&key, "changes").await,
         world.transfers(&key, "whole").await,
     );
-    println!("{key} {} transfers by changes, {} whole", counts.0, counts.1);
+    println!("{key} {} incremental transfers, {} full", counts.0, counts.1);
     counts
 }
 
@@ -527,9 +529,9 @@ async fn other_servers_follow_random_edits_by_changes() {
     let zone = records(world.server.dns, DOMAIN, &[]);
     assert!(
         kept.iter().all(|line| zone.contains(line)),
-        "something acknowledged is gone: {zone:#?}"
+        "an acknowledged record is missing: {zone:#?}"
     );
-    println!("{edits} edits, {kills} leaders of the store killed");
+    println!("{edits} edits, {kills} Chainfire leaders killed");
     for server in &servers {
         let (changes, whole) = counts(&world, server).await;
         for line in server
@@ -541,12 +543,12 @@ async fn other_servers_follow_random_edits_by_changes() {
         }
         assert!(
             changes >= 2 && whole <= changes / 2 + 4,
-            "{:?} {changes} by changes, {whole} whole:\n{}",
+            "{:?} {changes} incremental, {whole} full:\n{}",
             server.kind,
             server.log()
         );
     }
-    // A restart is nothing to them: they get what changed, and not both zones again.
+    // After a restart of the primary, the secondaries still get incremental transfers only.
     let world = world
         .restart(async |bed| {
             bed.publish("late", &["10.77.2.1"]).await;
@@ -560,7 +562,7 @@ async fn other_servers_follow_random_edits_by_changes() {
         let (changes, whole) = counts(&world, server).await;
         assert!(
             changes >= 2 && whole == 0,
-            "{:?} {changes} by changes, {whole} whole after a restart:\n{}",
+            "{:?} {changes} incremental, {whole} full after a restart:\n{}",
             server.kind,
             server.log()
         );
@@ -572,7 +574,7 @@ async fn other_servers_follow_random_edits_by_changes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn other_servers_take_up_the_zones_that_a_catalog_lists() {
     const CATALOG: &str = "catalog.invalid.";
-    // NSD reads catalogs since 4.9, which Debian 12 has not.
+    // NSD supports catalogs from version 4.9, which is newer than Debian 12's.
     let kinds = [Kind::Knot, Kind::Bind]
         .into_iter()
         .filter(|kind| kind.is_installed());
@@ -602,7 +604,7 @@ async fn other_servers_take_up_the_zones_that_a_catalog_lists() {
     }
     world.bed.publish("web", &["10.77.0.5"]).await;
     same(&world, &secondaries);
-    // One more network in the configuration, and nobody touches them.
+    // Add a reverse network. The secondaries must pick up its zone without being reconfigured.
     let networks = &mut world.config.flashdns.reverse_networks;
     networks.push("10.78.0.0/16".to_owned());
     let world = world.restart(async |_| ()).await;

@@ -1,4 +1,5 @@
-//! Dynamic updates by `nsupdate`: rights of the key's principal, prerequisites, error codes, nothing done twice.
+//! Tests of dynamic updates with `nsupdate`: the permissions of the key's principal, prerequisites, error
+//! codes and record comparison.
 
 use std::{
     io::{Read, Write},
@@ -18,7 +19,7 @@ struct World {
     viewer: String,
 }
 
-/// A key as nsupdate's `-y` wants it.
+/// A key in the format of nsupdate's `-y` option: `ALGORITHM:NAME:SECRET`.
 type Signed = String;
 
 impl World {
@@ -94,7 +95,8 @@ async fn nsupdate_changes_what_its_principal_may() {
         answer.answer.len() == 1
     })
     .await;
-    // One after the other: key, over TCP, script, what nsupdate says then.
+    // The cases run in order. Each has a key, whether to use TCP, a script, and the expected error (empty for
+    // success).
     let zone = "zone p.hearth.internal";
     let add = format!("{zone}\nupdate add {} 60 A 192.0.2.1", p("www"));
     let no_alias = format!("{zone}\nupdate add {} 60 CNAME x.", p("www"));
@@ -106,7 +108,7 @@ async fn nsupdate_changes_what_its_principal_may() {
             format!("{zone}\nupdate add {} 60 A 192.0.2.2", p("www")),
             "",
         ),
-        // Without a zone nsupdate finds the zone on the wire, which is the domain.
+        // Without a `zone` line, nsupdate looks up the SOA, and sends the update to the cluster's domain.
         (
             Some(&operator),
             false,
@@ -164,7 +166,7 @@ async fn nsupdate_changes_what_its_principal_may() {
             format!("{zone}\nupdate add x.hearth.internal. 60 A 192.0.2.1"),
             "NOTZONE",
         ),
-        // Prerequisites, each way.
+        // Each kind of prerequisite fails once, and then they all pass.
         (
             Some(&operator),
             false,
@@ -226,7 +228,7 @@ async fn nsupdate_changes_what_its_principal_may() {
             ),
             "",
         ),
-        // Not about names of others.
+        // A prerequisite cannot probe another project's names.
         (
             Some(&operator),
             false,
@@ -236,7 +238,7 @@ async fn nsupdate_changes_what_its_principal_may() {
             ),
             "REFUSED",
         ),
-        // A running VM's name is in use, also where nothing is stored.
+        // A running VM's name counts as in use, although it has no stored records.
         (
             Some(&root),
             false,
@@ -251,7 +253,7 @@ async fn nsupdate_changes_what_its_principal_may() {
         } else {
             got.contains(said)
         };
-        assert!(fits, "{script}\nwants `{said}`, said `{got}`");
+        assert!(fits, "{script}\nexpected `{said}`, got `{got}`");
     }
     assert_eq!(
         world.answers(&["www.p.hearth.internal", "A"]),
@@ -291,7 +293,7 @@ async fn nsupdate_changes_what_its_principal_may() {
     assert_eq!(world.answers(&["n119.m.p.hearth.internal", "A"]).len(), 1);
     let more = format!("{zone}{many}\nupdate add last.{} 60 A 192.0.2.1", p("m"));
     assert_eq!(world.update(Some(&operator), true, &more), "");
-    // A key that is gone changes nothing any more.
+    // A deleted key can no longer make changes.
     let gone = world
         .server
         .call(
@@ -320,7 +322,7 @@ async fn hostile_messages_change_nothing_and_end_nothing() {
         world.update(Some(&key), false, "update add a.hearth.internal. 60 A 192.0.2.1"),
         ""
     );
-    // Everything that is not signed is refused, however it looks.
+    // Every unsigned update is rejected, whatever its shape.
     let zone = b"\x06hearth\x08internal\0\0\x06\0\x01";
     let header = |counts: [u16; 4]| {
         let mut message = vec![1, 2, 0x28, 0];
@@ -364,7 +366,8 @@ async fn hostile_messages_change_nothing_and_end_nothing() {
     world.server.stop().await;
 }
 
-/// 8001 and 8033, and 70 and 102, differ on the wire as an upper-case letter does from its lower case.
+/// On the wire, 8001 and 8033, and 70 and 102, differ only in the bit that separates upper-case from
+/// lower-case letters.
 #[tokio::test(flavor = "multi_thread")]
 async fn names_in_record_data_compare_without_case_and_numbers_exactly() {
     let Some(world) = World::new().await else { return };
@@ -415,7 +418,7 @@ async fn names_in_record_data_compare_without_case_and_numbers_exactly() {
     );
     assert_eq!((records("TXT").len(), records("KX").len()), (2, 1));
 
-    // The REST API finds a record in whatever case an update has spelled it.
+    // The REST API finds a record regardless of the letter case that an update used.
     let path = "/v1/zones/p.hearth.internal/records";
     let call = async |method: &str, path: &str, body: Option<Value>| {
         world

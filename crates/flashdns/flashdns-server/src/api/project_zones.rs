@@ -1,5 +1,7 @@
-//! Ties a built-in zone `PROJECT.DOMAIN` to its project's ID. A deleted project's records and history move to an archive, and
-//! from there to the zone of the name that it is restored under.
+//! Tracks which project ID owns each built-in zone `PROJECT.DOMAIN`, because a project's name can be reused.
+//!
+//! When a project is deleted, its records and history move to an archive. When it is restored, they move from
+//! the archive into the zone of the name that it is restored under.
 //!
 //! ```text
 //! /flashdns/deleted/v1/PROJECT_ID/names/NAME    as in the zone, with NAME relative to it
@@ -20,8 +22,9 @@ use super::app::{App, contended, store_error};
 
 const ARCHIVES: &str = "/flashdns/deleted/v1/";
 const OWNERS: &str = "/flashdns/owners/v1/";
-/// A transaction is sent once it has this many moves or bytes.
-const BATCH: (usize, usize) = (64, 512 << 10);
+/// A batch of moves is committed once it reaches either of these limits.
+const MAX_BATCH_MOVES: usize = 64;
+const MAX_BATCH_BYTES: usize = 512 << 10;
 
 pub(super) fn archive(project: ProjectId) -> String {
     format!("{ARCHIVES}{project}/")
@@ -43,7 +46,8 @@ fn owner_in(marker: &KeyValue) -> Option<ProjectId> {
     std::str::from_utf8(&marker.value).ok()?.parse().ok()
 }
 
-/// Records the owner of a zone with its first change. A zone that has older changes is left to [`App::sync_builtin_zones`].
+/// Returns an operation that records `project` as the owner of `zone`, if the zone has neither an owner nor
+/// any history. [`App::sync_builtin_zones`] determines the owner of a zone that already has history.
 pub(super) fn claim(zone: &DnsName, project: ProjectId) -> Op {
     let is_new = [
         Compare::absent(owner_key(zone)),
@@ -58,7 +62,8 @@ pub(super) fn claim(zone: &DnsName, project: ProjectId) -> Op {
     )
 }
 
-/// The time after which a zone's changes cannot be those of its `owner`, as far as the IDs tell.
+/// Returns an upper bound on the time of `owner`'s last change to a zone: the creation time in the
+/// successor's UUID. There is no bound unless the successor is newer than `owner`.
 fn latest_change_ms(owner: ProjectId, successor: Option<ProjectId>) -> u64 {
     let created = successor
         .filter(|successor| *successor > owner)
@@ -73,7 +78,8 @@ fn last_segment(kv: &KeyValue) -> String {
     kv.key_text().rsplit('/').next().unwrap_or_default().to_owned()
 }
 
-/// An operation that moves a value, with its size. It does nothing if the value has changed or one of `free` exists.
+/// Returns an operation that deletes `from` and writes `value` to `to`, and the size of the value. The
+/// operation does nothing if `from` has changed since it was read, or if any key in `free` exists.
 fn moving(from: &KeyValue, to: &str, value: &[u8], free: Vec<String>) -> (Op, usize) {
     let txn = Txn::new()
         .when([Compare::mod_revision(&from.key).equal(from.mod_revision)])
@@ -84,6 +90,7 @@ fn moving(from: &KeyValue, to: &str, value: &[u8], free: Vec<String>) -> (Op, us
     )
 }
 
+/// Like [`moving`], for a history entry. The record names in the entry are rewritten with `rename`.
 fn moving_history(from: &KeyValue, to_prefix: &str, rename: &dyn Fn(&str) -> Option<String>) -> (Op, usize) {
     let value = history::with_names(&from.value, rename);
     moving(
@@ -119,7 +126,7 @@ impl App {
         Ok(found.kvs.iter().filter_map(|kv| owner(&kv.key)).collect())
     }
 
-    /// Archives the zones of deleted projects, and brings back those of restored ones.
+    /// Archives the zones of deleted projects, and restores the zones of projects that were restored.
     pub(super) async fn sync_builtin_zones(&self, deleted: &[FormerName]) -> Result<(), ApiError> {
         let mut zones: BTreeMap<DnsName, Vec<&FormerName>> = BTreeMap::new();
         for former in deleted {
@@ -156,7 +163,11 @@ impl App {
         Ok(())
     }
 
-    /// Archives what the `formers`, oldest first, have left in a zone, and records its present owner.
+    /// Archives the data that `formers` (oldest first) left in `zone`, then records the zone's current owner.
+    ///
+    /// The owner marker is written last, so an interrupted run is repeated by the next sync. Each batch of
+    /// moves commits only if the marker is unchanged and the former owner has not been deleted or restored in
+    /// the meantime.
     async fn hand_over(&self, zone: &DnsName, formers: &[&FormerName]) -> Result<(), ApiError> {
         let reads = [
             Op::get(owner_key(zone)),
@@ -169,7 +180,8 @@ impl App {
             .txn(Txn::new().then(reads))
             .await
             .map_err(store_error)?;
-        // The zone's project must be known as of the revision that bounds what is moved.
+        // Only data written up to this read's revision is moved, so the IAM snapshot that names the zone's
+        // project must be at least as new as the read.
         self.authorizer
             .at_least(
                 found.get(1).map_or(0, |kv| kv.mod_revision),
@@ -187,7 +199,8 @@ impl App {
         if let Some(owner) = owner {
             match formers.iter().position(|(id, _)| *id == owner) {
                 Some(first) => drop(formers.drain(..first)),
-                // Chainfire was restored from before the owner was purged, or restored under another name.
+                // The recorded owner is not among the deleted projects: either Chainfire was restored from a
+                // backup that predates the owner's purge, or the owner was restored under another name.
                 None => {
                     formers.retain(|(id, _)| *id > owner);
                     let next = formers.first().map(|(id, _)| *id).or(successor);
@@ -221,9 +234,13 @@ impl App {
             .map_err(store_error)
     }
 
-    /// The moves of what was written up to a revision. Without one, another project has had the name since, and the history says
-    /// which was the former project's last change. A zone that was passed on before it had a recorded owner, and that `is_in_use`, keeps its records,
-    /// because its project may rely on them.
+    /// Returns the moves that archive everything written to `zone` up to revision `up_to`.
+    ///
+    /// `up_to` is `None` if another project has used the name since. The bound is then the last history entry
+    /// written before `deleted_ms`.
+    ///
+    /// `is_in_use` is true if the zone passed to a live project before it had a recorded owner. Its records
+    /// then stay, because that project may rely on them, and only the history is archived.
     async fn archiving(
         &self,
         zone: &DnsName,
@@ -246,14 +263,15 @@ impl App {
                 let to = archived_names(former) + &relative(&last_segment(kv))?;
                 Some(moving(kv, &to, &kv.value, Vec::new()))
             });
-        // The history goes last, because a repetition needs it.
+        // Move the history last, because a retry needs it to compute `up_to`.
         let changes = changes.iter().filter(|kv| kv.mod_revision <= up_to);
         Ok(names
             .chain(changes.map(|kv| moving_history(kv, &archived_history(former), &relative)))
             .collect())
     }
 
-    /// A name that is taken in the zone, or too long for it, stays in the archive.
+    /// Moves a restored project's archive into `zone`. A name that already exists in the zone, or that would
+    /// become too long, stays in the archive.
     async fn unarchive(&self, zone: &DnsName, project: ProjectId) -> Result<(), ApiError> {
         let (name, guards) = current_name(&self.authorizer, project);
         if self.zones.project_of_zone(zone) != Some(name) {
@@ -282,6 +300,8 @@ impl App {
         self.run_moves(zone, &guards, moves).await
     }
 
+    /// Commits `moves` in order, in batches that each require `guards`. Each move is atomic, so after a
+    /// failure every value is at either its old or its new key.
     async fn run_moves(
         &self,
         zone: &DnsName,
@@ -295,7 +315,7 @@ impl App {
             batch.push(op);
             batch_bytes += bytes;
             let is_last = index + 1 == count;
-            if is_last || batch.len() >= BATCH.0 || batch_bytes >= BATCH.1 {
+            if is_last || batch.len() >= MAX_BATCH_MOVES || batch_bytes >= MAX_BATCH_BYTES {
                 batch_bytes = 0;
                 let txn = Txn::new().when(guards.to_vec()).then(std::mem::take(&mut batch));
                 let done = self.store.txn(txn).await.map_err(store_error)?;

@@ -1,4 +1,4 @@
-//! FlashDNS's part in the life cycle of projects.
+//! Project life cycle hooks: usage reports, name changes after a deletion or restore, and purging.
 
 use std::collections::BTreeSet;
 
@@ -28,9 +28,10 @@ impl App {
             .collect()
     }
 
-    /// The project name in a zone's head decides which guests see a private zone, and which VMs its names follow.
+    /// Updates the project name in the head of every primary zone. That name decides which guests see a
+    /// private zone, and which VMs the zone's records follow.
     async fn sync_primary_zones(&self) -> Result<(), ApiError> {
-        // This server's copy of a head may predate another server's change of the name.
+        // Read the heads from Chainfire: this server's cache may predate another server's update of the name.
         for kv in self.list_prefix(&primary::head_key("")).await? {
             let key = kv.key_text().into_owned();
             let mut found = Some(kv);
@@ -92,7 +93,7 @@ impl ProjectResources for App {
     async fn sync_names(&self, deleted: &[FormerName]) -> Result<(), ApiError> {
         self.sync_primary_zones().await?;
         match self.sync_builtin_zones(deleted).await {
-            // Another request has done a part of the work meanwhile.
+            // A concurrent request did part of the work, so retry once from the new state.
             Err(error) if error.kind == ErrorKind::Conflict => self.sync_builtin_zones(deleted).await,
             outcome => outcome,
         }

@@ -1,4 +1,5 @@
-//! Turns a secondary zone into a primary zone, in one transaction and without a gap in its answers.
+//! Promotes a secondary zone to a primary zone. The switch is one transaction, so the zone is served
+//! throughout.
 
 use std::{sync::Arc, time::Duration};
 
@@ -30,19 +31,19 @@ use super::{
     zones::{NewPrimary, Promotion, apply_update},
 };
 
-/// Longest wait for the last refresh before a promotion, and how often its status is checked.
+/// Maximum wait for the final refresh before a promotion.
 const CATCH_UP: Duration = Duration::from_secs(15);
 const POLL: Duration = Duration::from_millis(200);
 /// A digest of the whole zone (RFC 8976), which the next change would invalidate.
 const ZONEMD: Rtype = Rtype(63);
-/// Where BIND notes the progress of signing.
+/// The private record type in which BIND tracks its signing progress.
 const BIND_SIGNING_STATE: Rtype = Rtype(65_534);
 
 fn refused(message: String) -> ApiError {
     ApiError::new(ErrorKind::FailedPrecondition, message)
 }
 
-/// Whether the old primary generated a record set.
+/// Returns whether the old primary generates records of this type itself. A promotion drops them.
 fn is_generated(rtype: Rtype, is_apex: bool) -> bool {
     matches!(
         rtype,
@@ -58,7 +59,7 @@ fn rdatas(apex: &NameData, rtype: Rtype) -> &[Box<[u8]>] {
     apex.set(rtype).map_or(&[], RrSet::rdatas)
 }
 
-/// Whether the key with a tag has signed the apex's records of a type.
+/// Returns whether the apex has an RRSIG that covers `rtype` and was made by the key with this `tag`.
 fn has_signed(apex: &NameData, tag: u16, rtype: Rtype) -> bool {
     let is_it = |rrsig: &[u8]| {
         rrsig.starts_with(&rtype.0.to_be_bytes()) && rrsig.get(16..18) == Some(&tag.to_be_bytes())
@@ -71,8 +72,10 @@ fn not_found(name: &DnsName) -> ApiError {
         .hint("list zones with `hearth dns zones`")
 }
 
-/// Refreshes secondary zones once more, unless their primaries are gone. A signing primary raises its serial by itself,
-/// and other secondaries that have a newer serial would not follow the promoted zone.
+/// Triggers a final refresh of each zone, and waits until it succeeds, fails or times out.
+///
+/// A primary that signs a zone raises the serial by itself. If the promoted zone started from an older
+/// serial, other secondaries that have the newer one would not transfer it.
 async fn catch_up(copies: &[&Arc<SecondaryZone>]) {
     let started_s = Some(hearth_service::clock::now_s());
     let mut pending = copies.to_vec();
@@ -126,7 +129,8 @@ impl App {
         catch_up(&members).await;
         let mut failures = Vec::new();
         for name in members.iter().map(|member| &member.name) {
-            // The keys are those of all signed members together.
+            // The request holds the keys of all signed members. Keep only those that can belong to this
+            // member.
             let mut own = promote.clone();
             let is_signed = self
                 .copies
@@ -229,7 +233,8 @@ impl App {
         ))
     }
 
-    /// A key set that publishes the same DNSKEY records as the old primary, and proves nonexistence in the same way.
+    /// Builds the zone's DNSSEC state so that it publishes the same DNSKEY records as the old primary, and
+    /// uses the same denial of existence (NSEC or NSEC3).
     fn adopt_keys(
         &self,
         zone: &DnsName,
@@ -239,7 +244,8 @@ impl App {
         let now_s = self.clock.now_s();
         let mut files = Vec::new();
         for key in given {
-            // The zone's DNSKEY records give the role.
+            // The real role comes from the zone's DNSKEY records, so a key that has neither a role nor a
+            // DNSKEY gets a placeholder.
             let mut key = key.clone();
             key.role = key.role.or(key
                 .dnskey

@@ -1,7 +1,7 @@
-//! The DNS quota of projects, and the bound on their change history.
+//! Enforces each project's DNS quota, and limits the size of its change history.
 //!
-//! A change reserves its growth until this server serves it, so concurrent changes cannot exceed the quota on one server. A
-//! change that adds nothing is always admitted.
+//! A change reserves the quota that it needs until this server has applied it, so concurrent changes on one
+//! server cannot exceed the quota together. A change that adds nothing is always admitted.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -34,15 +34,17 @@ use super::{
     primary::{commit_on, primary_error},
 };
 
-/// A project's history may take as much as its quota of DNS storage, within these bounds.
-const HISTORY_BYTES: (u64, u64) = (1 << 20, 32 << 20);
+/// A project's history may use as many bytes as its DNS storage quota, clamped to these bounds.
+const MIN_HISTORY_BYTES: u64 = 1 << 20;
+const MAX_HISTORY_BYTES: u64 = 32 << 20;
 /// The estimated size of a history entry without its records.
 const ENTRY_BYTES: u64 = 512;
-/// The built-in default is at most Chainfire's own quota divided by this.
+/// A project's default storage quota is at most Chainfire's own quota divided by this number.
 const STORE_SHARE: u64 = 16;
-/// How often that quota is read, and how soon after a failure.
-const STORE_QUOTA_PERIODS: (Duration, Duration) = (Duration::from_secs(600), Duration::from_secs(5));
-/// With more zones, one pass over all history is faster than a request for each.
+/// How often Chainfire's quota is read.
+const STORE_QUOTA_POLL_INTERVAL: Duration = Duration::from_secs(600);
+const STORE_QUOTA_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// Above this number of zones, one scan of all history is faster than one range request per zone.
 const MAX_HISTORY_RANGES: usize = 200;
 const DELETES_PER_TXN: usize = 100;
 
@@ -53,7 +55,7 @@ pub(super) struct Amount {
     pub(super) bytes: u64,
 }
 
-/// What a change adds.
+/// The amount of records and history that a change adds.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Growth {
     records: Amount,
@@ -71,7 +73,7 @@ impl Growth {
         self.history_bytes
     }
 
-    /// Of edits whose new data takes `written_bytes` in Chainfire.
+    /// Estimates the growth caused by `edits`, whose new data takes `written_bytes` in Chainfire.
     pub(super) fn of<'a>(edits: impl Iterator<Item = &'a Edit>, written_bytes: usize) -> Self {
         let mut before = Amount::default();
         let mut after = Amount::default();
@@ -85,7 +87,7 @@ impl Growth {
             add(&mut before, &edit.name, &edit.before);
             add(&mut after, &edit.name, &edit.after);
         }
-        // The replaced data is taken to be encoded as densely as the new.
+        // Assume that the replaced data is encoded as compactly as the new data.
         let bytes =
             (written_bytes as u64 * after.bytes.saturating_sub(before.bytes)).div_ceil(after.bytes.max(1));
         Self {
@@ -101,19 +103,20 @@ impl Growth {
 #[derive(Debug, Default)]
 struct Account {
     reserved: Amount,
-    /// An estimate of the history that was written since it was last trimmed; `None` until this server has done that.
+    /// Estimated bytes of history written since the last trim. `None` until this server has trimmed it once.
     history_bytes: Option<u64>,
 }
 
-/// This server's accounts of projects.
+/// This server's in-memory quota accounting for each project.
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
     accounts: Mutex<HashMap<ProjectId, Account>>,
-    /// Chainfire's quota; 0 while it is unknown.
+    /// Chainfire's storage quota, or 0 while it is unknown.
     store_bytes: AtomicU64,
 }
 
 impl Ledger {
+    /// Returns a ledger with the same Chainfire quota and no accounts, for dry runs.
     pub(super) fn without_accounts(&self) -> Self {
         Self {
             store_bytes: self.store_bytes.load(Ordering::Relaxed).into(),
@@ -125,7 +128,8 @@ impl Ledger {
         self.accounts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Counts new history. True whenever `threshold` is reached.
+    /// Adds `bytes` to the project's history counter, and returns whether the history is due for trimming: on
+    /// the first call, and whenever the counter reaches `threshold`.
     fn add_history(&self, project: ProjectId, bytes: u64, threshold: u64) -> bool {
         let mut accounts = self.lock();
         let written = &mut accounts.entry(project).or_default().history_bytes;
@@ -137,7 +141,7 @@ impl Ledger {
     }
 }
 
-/// The quota that one change holds.
+/// The quota reserved by one change in progress. Dropping it releases the quota.
 pub(super) struct Reservation {
     ledger: Arc<Ledger>,
     held: HashMap<ProjectId, Amount>,
@@ -151,7 +155,8 @@ impl Reservation {
         }
     }
 
-    /// Replaces what an earlier attempt has reserved. Returns what other changes hold.
+    /// Replaces this change's reservation for `project`, which an earlier attempt may have made. Returns the
+    /// total that other changes have reserved.
     fn set(&mut self, project: ProjectId, amount: Amount) -> Amount {
         let old = self.held.insert(project, amount).unwrap_or_default();
         let mut accounts = self.ledger.lock();
@@ -176,7 +181,8 @@ impl Drop for Reservation {
     }
 }
 
-/// Runs until the stop. Chainfire's quota is in its configuration, which cannot be watched.
+/// Polls Chainfire's storage quota until shutdown. The quota is part of Chainfire's configuration, so it
+/// cannot be watched.
 pub(crate) async fn track_store_quota(app: App, tasks: Tasks) -> Result<(), TaskError> {
     loop {
         let round = async {
@@ -189,9 +195,9 @@ pub(crate) async fn track_store_quota(app: App, tasks: Tasks) -> Result<(), Task
                 app.ledger.store_bytes.store(bytes, Ordering::Relaxed);
             }
             tokio::time::sleep(if quota.is_some() {
-                STORE_QUOTA_PERIODS.0
+                STORE_QUOTA_POLL_INTERVAL
             } else {
-                STORE_QUOTA_PERIODS.1
+                STORE_QUOTA_RETRY_INTERVAL
             })
             .await;
         };
@@ -222,7 +228,7 @@ impl App {
             .ok()
     }
 
-    /// What a project has in its primary zones.
+    /// Returns the project's usage in its primary zones.
     pub(super) fn primary_usage(&self, project: ProjectId) -> Amount {
         let usage = self.primaries.load().usage(project);
         Amount {
@@ -231,7 +237,7 @@ impl App {
         }
     }
 
-    /// Checks the change or the creation of a primary zone.
+    /// Checks a commit that creates or changes a primary zone against the quota, and reserves its growth.
     pub(super) async fn admit_commit(
         &self,
         editor: &Editor,
@@ -246,12 +252,13 @@ impl App {
         }
         let mut growth = Growth::of(edits.iter(), run::size(&commit.rows));
         if editor.is_system() {
-            // A name that follows a VM must get its addresses.
+            // System edits are exempt, because a name that follows a VM must always get the VM's addresses.
             growth.records = Amount::default();
         }
         self.admit(project, &limits, growth, reserved).await
     }
 
+    /// Reserves `growth` and checks it against `limits`. Trims the project's history if that is due.
     #[hearth_service::boxed]
     pub(super) async fn admit(
         &self,
@@ -261,7 +268,8 @@ impl App {
         reserved: &mut Reservation,
     ) -> Result<(), ApiError> {
         let more = growth.records;
-        // First, so that a change that ends meanwhile is counted at least once.
+        // Read the other reservations before the usage. A change that completes in between is then counted
+        // twice instead of not at all.
         let mut others = reserved.set(project, more);
         if more.names > 0 || more.bytes > 0 {
             if let Some(zone) = self.builtin_zone_of(project) {
@@ -289,7 +297,7 @@ impl App {
         let budget = limits
             .get(ResourceKind::DnsBytes)
             .unwrap_or(u64::MAX)
-            .clamp(HISTORY_BYTES.0, HISTORY_BYTES.1);
+            .clamp(MIN_HISTORY_BYTES, MAX_HISTORY_BYTES);
         if !self.store.is_dry_run() && self.ledger.add_history(project, growth.history_bytes, budget / 2) {
             self.trim_history(project, budget).await?;
         }
@@ -311,7 +319,8 @@ impl App {
         Ok(())
     }
 
-    /// Deletes the oldest history entries, and serials of deleted zones, that exceed the budget.
+    /// Deletes the project's oldest history entries until the rest fit into `budget_bytes`. The stored
+    /// serials of its deleted zones are trimmed separately, to the same budget.
     async fn trim_history(&self, project: ProjectId, budget_bytes: u64) -> Result<(), ApiError> {
         let mut prefixes: HashSet<_> = self
             .zones_of(project)

@@ -23,9 +23,9 @@ use super::{
     zone_ref::ZoneRef,
 };
 
-/// Names on a page of records.
+/// Default number of names on one page of records.
 const DEFAULT_PAGE: u32 = 500;
-/// Changes in one request.
+/// Maximum number of changes in one request.
 const MAX_CHANGES: usize = 100_000;
 
 /// A change would leave a primary zone without name servers.
@@ -47,7 +47,7 @@ impl From<LastNsError> for ApiError {
     }
 }
 
-/// What a record set must be before a change.
+/// The state that a record set must be in for a change to apply. A `None` field is not checked.
 #[derive(Default)]
 struct Expected {
     rdatas: Option<Vec<Box<[u8]>>>,
@@ -73,7 +73,7 @@ impl Expected {
     }
 }
 
-/// A [`RecordChange`] that was checked.
+/// A parsed and validated [`RecordChange`].
 struct SetChange {
     name: DnsName,
     rtype: Rtype,
@@ -87,9 +87,9 @@ enum Action {
     /// Fails if the record exists.
     Create(Box<[u8]>),
     Set(Vec<Box<[u8]>>),
-    /// With the VM's published entry.
+    /// Makes the name follow a VM or floating IP. The second field is the entry that the VM has published.
     Follow(Follow, Option<Bytes>),
-    /// None: the whole set.
+    /// Deletes these records, or the whole set if the list is empty.
     Delete(Vec<Box<[u8]>>),
 }
 
@@ -101,7 +101,8 @@ fn parse_rdata(rtype: Rtype, data: &str) -> Result<Box<[u8]>, ApiError> {
     typed::rdata(rtype, data).map_err(|error| invalid(error.to_string()))
 }
 
-/// Data that selects a record, which a zone file or an older release may have stored as it was typed.
+/// Parses data that selects an existing record. Falls back to zone file syntax, because a zone file or an
+/// older release may have stored the data exactly as it was typed.
 fn parse_stored_rdata(rtype: Rtype, data: &str) -> Result<Box<[u8]>, ApiError> {
     parse_rdata(rtype, data).or_else(|error| text::parse_rdata(rtype, data).map_err(|_| error))
 }
@@ -126,7 +127,7 @@ fn record(name: &DnsName, rtype: Rtype, ttl_s: u32, data: String) -> Record {
     }
 }
 
-/// The records of a name, or those of one type.
+/// Converts the data of one name into API records, optionally only those of type `only`.
 fn records(listed: &Listed, only: Option<Rtype>) -> Vec<Record> {
     let Listed { name, data, is_vm } = listed;
     let mut records = Vec::new();
@@ -141,6 +142,7 @@ fn records(listed: &Listed, only: Option<Rtype>) -> Vec<Record> {
             records.push(record);
         }
     };
+    // A name that follows a VM but has no addresses is listed as one A record with empty data.
     if let Some(follow) = data
         .follows
         .as_ref()
@@ -156,7 +158,8 @@ fn records(listed: &Listed, only: Option<Rtype>) -> Vec<Record> {
     records
 }
 
-/// One name of a zone with its own tree, or the names behind `after`; and whether more follow.
+/// Returns one page of a primary or secondary zone, and whether more names follow. The page is the single
+/// name `only` if that is set, and otherwise up to `limit` names that sort after `after`.
 fn page_of<'a>(
     sorted: impl FnOnce() -> &'a [Box<str>],
     get: impl Fn(&DnsName) -> NameData,
@@ -181,9 +184,10 @@ fn page_of<'a>(
 impl SetChange {
     fn apply(&self, zone: &ZoneRef, data: &mut NameData) -> Result<(), ApiError> {
         let Self { name, rtype, .. } = self;
-        let (rtype, shown) = (*rtype, text::show_type(*rtype));
+        let type_name = text::show_type(*rtype);
+        let rtype = *rtype;
         if !self.expected.holds(rtype, data) {
-            let message = format!("the {shown} records of `{name}` have changed since they were read");
+            let message = format!("the {type_name} records of `{name}` have changed since they were read");
             return Err(ApiError::new(ErrorKind::FailedPrecondition, message)
                 .hint("read them again, then repeat the change"));
         }
@@ -200,19 +204,19 @@ impl SetChange {
         let missing = || {
             ApiError::new(
                 ErrorKind::NotFound,
-                format!("`{name}` has no such stored {shown} record"),
+                format!("`{name}` has no such stored {type_name} record"),
             )
             .hint("a VM's records are removed when the VM stops")
         };
         if was_following {
-            // Both types came from the VM, and would go stale.
+            // Both the A and the AAAA records came from the VM, so both would go stale.
             data.sets.retain(|set| !is_address(set.rtype()));
         }
         match &self.action {
             Action::Create(rdata) if position(&rdatas, rdata).is_some() => {
                 return Err(ApiError::new(
                     ErrorKind::AlreadyExists,
-                    format!("`{name}` already has this {shown} record"),
+                    format!("`{name}` already has this {type_name} record"),
                 ));
             }
             Action::Create(rdata) => rdatas.push(rdata.clone()),
@@ -251,7 +255,7 @@ impl SetChange {
             let set = RrSet::new(rtype, ttl_s, rdatas);
             data.put(set.map_err(|error| {
                 invalid(format!(
-                    "this {shown} record cannot be added to `{name}`: {error}"
+                    "this {type_name} record cannot be added to `{name}`: {error}"
                 ))
             })?);
         }
@@ -300,7 +304,7 @@ impl App {
         })
     }
 
-    /// One name, or the names behind `after`; and whether more follow.
+    /// Returns one page of a primary or built-in zone, and whether more names follow. See [`page_of`].
     async fn page_of_names(
         &self,
         zone: &ZoneRef,
@@ -342,7 +346,7 @@ impl App {
         }
     }
 
-    /// Reads from Chainfire, because the result is the basis of `If-Match`.
+    /// Reads from Chainfire instead of the cache, because clients use the result for `If-Match`.
     pub(super) async fn get_record_set(
         &self,
         ctx: &OpContext,
@@ -502,7 +506,7 @@ impl App {
         })
     }
 
-    /// Returns the change's ID in the history.
+    /// Applies `changes` as one change of the zone, and returns its ID in the history.
     async fn apply_changes(
         &self,
         mut editor: Editor,

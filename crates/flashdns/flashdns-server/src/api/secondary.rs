@@ -22,11 +22,12 @@ use super::{
     zones::{address, apply_update, texts},
 };
 
-/// Servers to ask for one zone.
+/// Maximum number of primary servers for one zone.
 const MAX_PRIMARIES: usize = 8;
 
 /// A zone of any kind, opened for reading.
 pub(super) enum Readable {
+    /// A primary or built-in zone, whose records are stored in this cluster.
     Own(ZoneRef),
     Secondary(Arc<SecondaryZone>),
 }
@@ -73,7 +74,8 @@ pub(super) fn not_transferred(name: &DnsName) -> ApiError {
     .hint("`hearth dns zone show` says why")
 }
 
-/// Default options are not stored, so that older releases see no key that they do not know.
+/// Returns the operation that stores a zone's outbound transfer options. Default options are not stored, so
+/// that older releases do not see an unknown key.
 fn put_onward(zone: &DnsName, onward: &Onward) -> Result<Op, ApiError> {
     let key = secondary::onward_key(zone);
     if *onward == Onward::default() {
@@ -86,7 +88,8 @@ fn put_onward(zone: &DnsName, onward: &Onward) -> Result<Op, ApiError> {
 }
 
 impl App {
-    /// As [`Self::open_zone`], which refuses a secondary zone once the permission check has passed.
+    /// Like [`Self::open_zone`], but also opens secondary zones. `open_zone` rejects those with
+    /// `FailedPrecondition`, after its permission check has passed.
     pub(super) fn open_readable(
         &self,
         ctx: &OpContext,
@@ -104,7 +107,8 @@ impl App {
                 ctx.check(action, &ResourceRef::Root)?;
                 Ok(Readable::Secondary(zone))
             }
-            // A catalog's member is served instead of an unapproved zone, which `NAME@PROJECT` still selects.
+            // If a catalog member has the same name as an unapproved zone, the member is the one that is
+            // served. `NAME@PROJECT` still selects the unapproved zone.
             Ok(zone) if action == LIST && !text.contains('@') => {
                 let served = self
                     .copies
@@ -126,7 +130,7 @@ impl App {
         }
     }
 
-    /// All names of a secondary zone, or one.
+    /// Returns the data of all names in a secondary zone, or only of the name `only`.
     pub(super) async fn secondary_names(
         &self,
         zone: Arc<SecondaryZone>,
@@ -143,6 +147,8 @@ impl App {
         .await
     }
 
+    /// Applies `update` to a secondary zone's outbound transfer options, and checks that the caller may do
+    /// so.
     fn updated_onward(&self, ctx: &OpContext, old: &Onward, update: &ZoneUpdate) -> Result<Onward, ApiError> {
         if update.visibility.is_some()
             || update.approved.is_some()
@@ -165,7 +171,7 @@ impl App {
         Ok(new)
     }
 
-    /// Why the records of a zone cannot be dealt with: it is kept elsewhere.
+    /// Returns the error for an operation on the records of `zone` if it is a secondary zone.
     pub(super) fn refuse_copy(&self, zone: &DnsName) -> Option<ApiError> {
         let copies = self.copies.load();
         let primary = copies.get(zone)?.definition.primaries.first()?;
@@ -186,7 +192,7 @@ impl App {
         parse_zone(&new.name)?;
         let (zone, definition) = self.read_secondary(&new)?;
         self.check_secondary_name(ctx, &zone)?;
-        // A catalog's member keeps its secondaries.
+        // A zone that was a catalog member until now keeps its outbound transfer options.
         let member = self
             .copies
             .load()
@@ -278,7 +284,8 @@ impl App {
         Ok((zone, definition))
     }
 
-    /// After a change of the primaries or the key, servers keep serving their copy until they have transferred the zone again.
+    /// Updates a secondary zone. After a change of the primaries or the key, servers keep serving their copy
+    /// until they have transferred the zone again.
     pub(crate) async fn update_secondary(
         &self,
         ctx: &OpContext,

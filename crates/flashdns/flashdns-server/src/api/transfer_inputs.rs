@@ -1,5 +1,8 @@
-//! Keeps the inputs of transfers current: the signing time once a day, and the addresses of external ALIAS targets once a minute.
-//! Every server does this. A change is a guarded write that raises the serial, so that secondaries follow.
+//! Refreshes the values that outbound zone transfers need besides the records: the signing time once a day,
+//! and the addresses of external ALIAS targets once a minute.
+//!
+//! Every server runs this task. Each update is a conditional write that raises the serial, so that
+//! secondaries transfer the zone again.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -36,29 +39,32 @@ use super::app::{App, store_error};
 const PERIOD: Duration = Duration::from_secs(60);
 const GATHER: Duration = Duration::from_millis(20);
 const RETRY: Duration = Duration::from_secs(5);
-/// Targets that are looked up at once, for each [`Scope`].
+/// Maximum number of concurrent target lookups in each [`Scope`].
 const MAX_LOOKUPS: usize = 32;
 const MAX_LOOKUPS_PER_TREE: usize = 4;
-/// Addresses of all targets of a tree. They take about as much as a zone's other metadata may.
+/// Maximum number of addresses stored for all targets of one tree. They then take about as much space as a
+/// zone's other metadata may.
 const MAX_STORED_ADDRESSES: usize = 1024;
 
-/// Which targets of a tree a job resolves. New ones do not wait for the periodic lookups.
+/// Which targets of a tree a job resolves. Each scope has its own semaphore, so that new targets do not queue
+/// behind the periodic lookups.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum Scope {
     New,
     All,
 }
 
-/// Targets with their IPv4 and IPv6 addresses; `None`: that lookup failed.
+/// The IPv4 and IPv6 addresses of each target. `None` means that the lookup for that family failed.
 type Lookups = HashMap<DnsName, [Option<Vec<IpAddr>>; 2]>;
 
 struct Updater {
     app: App,
     shared: SyncArc<ServerContext>,
+    /// Indexed by [`Scope`].
     lookups: [Semaphore; 2],
 }
 
-/// Runs until the stop. `changes` moves with every new snapshot.
+/// Runs until shutdown. `changes` is notified of every new snapshot.
 pub(crate) async fn run(
     app: App,
     shared: SyncArc<ServerContext>,
@@ -73,7 +79,8 @@ pub(crate) async fn run(
     Ok(())
 }
 
-/// The wanted targets with their new addresses. After a failed lookup, a target keeps those that it had.
+/// Returns the tree's current external targets with the addresses from `found`. A target whose lookup failed
+/// keeps its previous addresses from `targets`.
 fn merge(tree: &Snapshot, mut targets: Targets, found: &Lookups) -> Targets {
     let mut wanted = tree.external_targets();
     wanted.truncate(MAX_TARGETS);
@@ -110,9 +117,12 @@ impl Updater {
                 changed = changes.changed() => if changed.is_err() { return },
                 _ = ended.recv_many(&mut finished, MAX_LOOKUPS) => {}
                 _ = clock.changed() => scope = Scope::All,
-                () = tokio::time::sleep_until(next_pass) => (scope, next_pass) = (Scope::All, Instant::now() + PERIOD),
+                () = tokio::time::sleep_until(next_pass) => {
+                    scope = Scope::All;
+                    next_pass = Instant::now() + PERIOD;
+                }
             }
-            // A new key or catalog may make any zone transferable.
+            // A new key or catalog may make any zone transferable, so reset `seen` to revisit all zones.
             let old_keys = std::mem::replace(&mut keys, self.app.keys.load_full());
             if scope == Scope::All || !Arc::ptr_eq(&old_keys, &keys) || self.has_new_catalog(&seen) {
                 seen = Arc::default();
@@ -156,7 +166,8 @@ impl Updater {
 
     async fn renew_signatures(&self, id: &TreeId, scope: Scope) -> Result<(), ApiError> {
         let now_s = self.app.clock.now_s();
-        // The time goes back only in the periodic pass, or servers whose clocks differ would take turns without a pause.
+        // Move the signing time backwards only in the periodic pass. Otherwise servers whose clocks differ
+        // would overwrite each other's time in a tight loop.
         let is_due = |tree: &Snapshot| {
             tree.is_resigning_due(now_s) || (scope == Scope::All && tree.is_signed_early(now_s))
         };
@@ -213,7 +224,7 @@ impl Updater {
 
     async fn look_up(&self, id: &TreeId, scope: Scope) -> Option<Lookups> {
         let tree = id.load(&self.shared)?;
-        // A private zone's secondaries get what its owner's guests would.
+        // Resolve the targets of a private zone as a guest of the owning project would.
         let guest = id
             .zone(&self.shared)
             .filter(|zone| zone.is_private())
@@ -263,7 +274,7 @@ impl Updater {
             (new != old).then_some(new)
         };
         if let Some(zone) = id.zone(&self.shared) {
-            // The new serial brings the new time with it.
+            // Only the targets are set here: raising the serial also updates the signing time.
             let change = |head: &mut Head| {
                 Ok(edited(head.inputs())
                     .map(|new| head.set_targets(&new.targets))
@@ -279,7 +290,7 @@ impl Updater {
             let Some(new) = edited(old) else { return Ok(()) };
             let value =
                 inputs::value(&new).map_err(|error| ApiError::internal("encoding the inputs", error))?;
-            // If another server is first, its change starts the next pass.
+            // A failed comparison needs no retry: the other server's write triggers the next pass.
             let txn = Txn::new()
                 .when([Compare::mod_revision(inputs::KEY).equal(revision)])
                 .then([Op::put(inputs::KEY, value)]);

@@ -1,4 +1,5 @@
-//! What a zone holds but does not serve: records that a closer zone hides, and catalog members that are left out.
+//! Warnings about data that a zone holds but does not serve: records that a more specific zone hides, and
+//! excluded catalog members.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +19,7 @@ fn limited(mut all: impl Iterator<Item = String>) -> Vec<String> {
 }
 
 impl App {
-    /// The zones below `apex` that its clients see.
+    /// Returns the names of the zones below `apex` that are visible to the clients of `zone`.
     pub(super) fn zones_below(&self, apex: &DnsName, zone: Option<&PrimaryZone>) -> BTreeSet<DnsName> {
         let is_seen = |other: &PrimaryZone| match zone.filter(|zone| zone.is_private()) {
             Some(zone) => {
@@ -65,7 +66,8 @@ impl App {
         if !zone.is_private() && self.copies.load().get(name).is_some() {
             return vec!["a secondary zone of the same name is served instead".to_owned()];
         }
-        // A promoted or transferred zone has the addresses that its primary expanded.
+        // A promoted or transferred zone still has the address records that its primary expanded from the
+        // ALIAS.
         let has_addresses = |name: &&DnsName| {
             zone.tree()
                 .sets(name)

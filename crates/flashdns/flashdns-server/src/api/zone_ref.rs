@@ -1,4 +1,4 @@
-//! Finds the zone that a request names, and checks that the caller may use it.
+//! Resolves the zone that a request names, and checks that the caller may use it.
 
 use std::sync::Arc;
 
@@ -10,14 +10,14 @@ use iam_client::{Denied, OpContext, ResourceRef};
 
 use super::app::{App, invalid};
 
-/// A zone whose records can be changed here.
+/// A zone whose records are stored in this cluster and can be changed through the API.
 #[derive(Clone, Debug)]
 pub(crate) enum ZoneRef {
     /// The cluster's domain, or one of its reverse zones.
     Cluster(DnsName),
-    /// A project's part of the cluster's domain.
+    /// A project's built-in zone, `PROJECT.DOMAIN`.
     Project(DnsName),
-    /// A zone that a project has created, as it was when it was opened.
+    /// A zone that a project has created. The value is a snapshot from the time it was opened.
     Primary(Arc<PrimaryZone>),
 }
 
@@ -29,7 +29,7 @@ impl ZoneRef {
         }
     }
 
-    /// What selects the zone in the API: its name, or `NAME@PROJECT` for a private zone.
+    /// Returns the zone's ID in the API: its name, or `NAME@PROJECT` for a private zone.
     pub(crate) fn id(&self) -> String {
         self.primary()
             .map_or_else(|| self.name().to_string(), PrimaryZone::reference)
@@ -46,7 +46,8 @@ impl ZoneRef {
         matches!(self, Self::Project(_))
     }
 
-    /// What its history is stored under. A zone that is created again under the same name starts with none.
+    /// Returns the key segment under which the zone's history is stored. A primary zone uses its unique ID,
+    /// so a zone that is created again under the same name starts with an empty history.
     pub(crate) fn history_scope(&self) -> String {
         self.primary()
             .map_or_else(|| self.name().to_string(), |zone| zone.id.clone())
@@ -57,7 +58,7 @@ pub(super) fn parse_zone(name: &str) -> Result<DnsName, ApiError> {
     typed::zone(name).map_err(|error| invalid(format!("invalid zone name `{name}`: {error}")))
 }
 
-/// Also reads a name that only older releases gave to a zone.
+/// Like [`parse_zone`], but also accepts names that only older releases allowed for new zones.
 pub(super) fn parse_existing(name: &str) -> Result<DnsName, ApiError> {
     parse_zone(name).or_else(|error| name.parse().map_err(|_| error))
 }
@@ -74,13 +75,14 @@ fn parse_reference(text: &str) -> Result<(DnsName, Option<Name>), ApiError> {
 }
 
 impl App {
-    /// Where permissions for what a project owns are checked. What a deleted project has left belongs to the root.
+    /// Returns the IAM resource on which permissions for `owner`'s data are checked. Data left by a deleted
+    /// project belongs to the root.
     pub(crate) fn resource(&self, owner: Option<ProjectId>) -> ResourceRef {
         let project = owner.filter(|id| self.authorizer.project_by_id(*id).is_some());
         project.map_or(ResourceRef::Root, ResourceRef::Project)
     }
 
-    /// The existing project whose part of the domain has this name.
+    /// Returns the live project whose built-in zone is `zone`.
     pub(super) fn project_at(&self, zone: &DnsName) -> Option<ProjectId> {
         let project = self.authorizer.project(&self.zones.project_of_zone(zone)?)?;
         Some(project.id)
@@ -94,7 +96,8 @@ impl App {
         }
     }
 
-    /// The zone that `text` names, if the caller may do `action` in it.
+    /// Returns the zone that `text` (`NAME` or `NAME@PROJECT`) selects, if the caller may perform `action` on
+    /// it. A zone that is invisible to the caller is reported as not found.
     pub(crate) fn open_zone(
         &self,
         ctx: &OpContext,
@@ -104,7 +107,8 @@ impl App {
         let (name, project) = parse_reference(text)?;
         let check = |zone: &PrimaryZone| ctx.check(action, &self.resource(Some(zone.head.project)));
         let primaries = self.primaries.load();
-        // Older releases took a network for the zone's literal name; such a zone must not be mistaken for the reverse zone.
+        // Older releases used a network such as `192.0.2.0/24` as the zone's literal name. If the caller can
+        // see such a zone, it takes precedence over the network's reverse zone.
         let literal = text.split('@').next().and_then(|text| text.parse().ok());
         let is_visible = |literal: &DnsName| {
             *literal != name
@@ -122,7 +126,7 @@ impl App {
             })
             .filter(|zone| check(zone) != Err(Denied::Invisible))
             .collect();
-        // A plain name means the public zone, and a name with a project that project's private zone.
+        // Prefer the public zone for a plain name, and the private zone for `NAME@PROJECT`.
         visible.sort_by_key(|zone| zone.is_private() != project.is_some());
         if project.is_none() && visible.first().is_none_or(|zone| zone.is_private()) {
             match self.open_builtin(ctx, action, &name) {
@@ -163,8 +167,10 @@ impl App {
         Ok(ZoneRef::Project(name.clone()))
     }
 
-    /// A zone for [`Self::change_names`], which authorizes each name. Tools find the cluster's domain by its SOA and send
-    /// changes of a project's names there, so that needs no permission of its own.
+    /// Opens a zone for [`Self::change_names`], which authorizes each name separately.
+    ///
+    /// Opening the cluster's domain needs no permission, because tools find the zone by its SOA and therefore
+    /// send changes of a project's names to the domain.
     pub(crate) fn open_zone_for_change(&self, ctx: &OpContext, text: &str) -> Result<ZoneRef, ApiError> {
         if text.parse().is_ok_and(|name: DnsName| name == self.zones.domain) {
             return Ok(ZoneRef::Cluster(self.zones.domain.clone()));
@@ -173,13 +179,13 @@ impl App {
             .or_else(|error| self.open_zone(ctx, "dns.record.delete", text).map_err(|_| error))
     }
 
-    /// Whether a zone lies within a key's limits.
+    /// Returns whether the key's scope allows access to `zone`.
     pub(crate) fn key_reaches(&self, key: &KnownKey, zone: &ZoneRef) -> bool {
         let scope = &key.scope;
         scope.allows_owner(self.owner(zone)) && scope.allows_zone(&zone.id()) && scope.touches(zone.name())
     }
 
-    /// Checks that a name lies in a zone, and not in another zone of the cluster below it.
+    /// Checks that `name` is within `zone`, and does not belong to another built-in zone below it.
     pub(super) fn check_name(&self, zone: &ZoneRef, name: &DnsName) -> Result<(), ApiError> {
         let apex = zone.name();
         within(apex, name)?;
@@ -191,7 +197,7 @@ impl App {
         }
     }
 
-    /// Reads a fully qualified name of a zone.
+    /// Parses a fully qualified name, and checks that it belongs to `zone`.
     pub(super) fn name_in(&self, zone: &ZoneRef, name: &str) -> Result<DnsName, ApiError> {
         let parsed = typed::owner(name, zone.name())
             .or_else(|_| name.parse())
@@ -200,14 +206,15 @@ impl App {
         Ok(parsed)
     }
 
-    /// Why records of a type cannot be stored at a name: the server makes them itself, or they cannot be answered with.
+    /// Checks that records of type `rtype` may be stored at `name`. The error is the reason: the server
+    /// generates such records itself, or cannot serve them at that name.
     pub(crate) fn refuse_record(&self, zone: &ZoneRef, name: &DnsName, rtype: Rtype) -> Result<(), String> {
         self.check_name(zone, name).map_err(|error| error.message)?;
         record_rule(zone.name(), zone.primary().is_some(), name, rtype)
     }
 }
 
-/// As [`App::refuse_record`], for a name in the zone.
+/// The type rules of [`App::refuse_record`], for a name that is known to be in the zone.
 pub(super) fn record_rule(
     apex: &DnsName,
     is_primary: bool,

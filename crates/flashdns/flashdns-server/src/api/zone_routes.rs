@@ -81,7 +81,8 @@ async fn change_records(
         .changes
         .iter()
         .all(|change| change.action == RecordAction::Delete);
-    // `terraform destroy` deletes a zone's NS records before the zone, and released providers would stop at the refusal.
+    // `terraform destroy` deletes a zone's NS records before the zone, and released providers would abort if
+    // that failed. Report success to them without deleting anything.
     let is_destroy = changes.changes.len() == 1
         && headers
             .get("user-agent")

@@ -43,14 +43,15 @@ const NEGATIVE_TTL_S: u32 = 300;
 #[derive(Debug)]
 pub(crate) struct NewPrimary {
     pub(crate) name: DnsName,
-    /// `None`: the only project in which the caller may create zones, or else `default`.
+    /// The owning project. With `None`, it is the only project in which the caller may create zones, or
+    /// `default` if there are several.
     pub(crate) project: Option<Name>,
     pub(crate) options: ZoneOptions,
-    /// Its first records. Without an SOA it gets a default one.
+    /// The initial records. A default SOA is added if there is none.
     pub(crate) names: Names,
 }
 
-/// What a zone takes over from the secondary zone that it replaces.
+/// The state that a promoted zone inherits from the secondary zone that it replaces.
 #[derive(Debug)]
 pub(super) struct Promotion {
     /// The revision of the secondary zone's configuration.
@@ -59,7 +60,7 @@ pub(super) struct Promotion {
     pub(super) dnssec: Option<StoredZone>,
 }
 
-/// Applies the options in a request.
+/// Applies the fields that are set in `update` to `options`.
 pub(super) fn apply_update(update: &ZoneUpdate, options: &mut ZoneOptions) -> Result<(), ApiError> {
     if update.primaries.is_some() || update.key.is_some() {
         return Err(invalid("`primaries` and `key` apply only to secondary zones"));
@@ -126,7 +127,8 @@ impl App {
         let kind = match zone {
             ZoneRef::Cluster(name) if *name == self.zones.domain => ZoneKind::Domain,
             ZoneRef::Cluster(_) => ZoneKind::Reverse,
-            // Released clients know no other kinds, and must be able to read the list.
+            // Primary zones are reported as `Project`, because released clients cannot parse a list with an
+            // unknown kind.
             ZoneRef::Project(_) | ZoneRef::Primary(_) => ZoneKind::Project,
         };
         let mut details = ZoneDetails::new(name.to_string(), kind, self.builtin_serial(zone));
@@ -162,7 +164,7 @@ impl App {
         details
     }
 
-    /// The zones that the caller may see, sorted by ID.
+    /// Returns the zones that the caller may see, sorted by ID.
     pub(crate) fn list_zones(&self, ctx: &OpContext) -> Result<Vec<ZoneDetails>, ApiError> {
         let may = |resource: &ResourceRef| match ctx.check("dns.zone.list", resource) {
             Ok(_) => Ok(true),
@@ -185,7 +187,7 @@ impl App {
         }
         for project in ctx.authorizer().projects_visible_to(ctx.actor()) {
             if may(&ResourceRef::Project(project.id))? {
-                // A project whose zone's name would be too long for DNS has none.
+                // A project has no built-in zone if the zone's name would be too long for DNS.
                 zones.extend(self.zones.project_zone(&project.name).map(ZoneRef::Project));
                 owners.insert(ResourceRef::Project(project.id));
             }
@@ -274,7 +276,7 @@ impl App {
         Ok(self.details(&self.create_primary(ctx, new).await?))
     }
 
-    /// The SOA and NS of a new zone. Without `servers`, its name server is the cluster's.
+    /// Returns the SOA and NS sets of a new zone. If `servers` is empty, the cluster's name servers are used.
     pub(super) fn default_apex(
         &self,
         name: &DnsName,
@@ -303,6 +305,7 @@ impl App {
         sets.map_err(|error| invalid(format!("invalid name servers: {error}")))
     }
 
+    /// Returns the project that will own a new zone, after checking that the caller may create zones in it.
     fn owning_project(&self, ctx: &OpContext, name: Option<Name>) -> Result<ProjectRef, ApiError> {
         let authorizer = ctx.authorizer();
         if let Some(name) = name {
@@ -346,6 +349,8 @@ impl App {
         self.create(ctx, new, None).await
     }
 
+    /// Creates a primary zone. With `promotion`, the same transaction deletes the secondary zone, and fails
+    /// if that zone's configuration has changed since it was read.
     pub(super) async fn create(
         &self,
         ctx: &OpContext,
@@ -431,7 +436,8 @@ impl App {
         Ok(ZoneRef::Primary(self.at_revision(&id, revision).await?))
     }
 
-    /// Secondaries may still have a deleted zone of this name, and follow only a serial that rises.
+    /// Raises the new zone's serial above that of a deleted zone with the same name. Secondaries may still
+    /// hold the deleted zone, and transfer only a newer serial.
     async fn continue_serial(&self, head: &mut Head) -> Result<(), ApiError> {
         let found = self.store.get(head.serial_key()).await.map_err(store_error)?;
         let last = found.and_then(|kv| std::str::from_utf8(&kv.value).ok()?.parse::<u32>().ok());
@@ -514,7 +520,7 @@ impl App {
             self.change_names(&Editor::new(ctx, "serial raised"), &zone, &apex, &raise)
                 .await?;
         }
-        // The change is made, so the response must not need a further permission.
+        // The change is already committed, so building the response must not require another permission.
         Ok(self.details_with_warnings(&self.open_zone(ctx, UPDATE, &zone.id())?))
     }
 
@@ -567,11 +573,13 @@ impl App {
     }
 
     pub(crate) async fn notify_again(&self, zone: ZoneId) {
-        // Nobody receives it in a restore drill.
+        // Sending fails in a restore drill, where no task receives these requests.
         let _ = self.notify_requests.send(zone).await;
     }
 }
 
+/// Returns the transaction that deletes `zone`, unless its head has changed. It keeps the last serial for
+/// [`App::continue_serial`].
 fn deletion(zone: &Arc<PrimaryZone>) -> Txn {
     let key = primary::head_key(&zone.id);
     Txn::new()

@@ -1,4 +1,5 @@
-//! A FlashDNS server in this process, fed by a Chainfire process over mutual TLS, asked by `dig`.
+//! Shared test harness: an in-process FlashDNS server that reads from a Chainfire process over mutual TLS,
+//! and is queried with `dig`.
 #![allow(
     dead_code,
     unreachable_pub,
@@ -27,15 +28,16 @@ use test_cluster::Members;
 pub use test_cluster::Pki;
 use test_env::wait;
 
-/// Longest wait for anything that must come.
+/// Timeout for anything that is expected to happen.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Says that a test is skipped, in the words that `./test` counts.
+/// Reports a skipped test, in the format that `./test` counts.
 pub fn skip(why: &str) {
     println!("SKIPPED: {why}");
 }
 
-/// Looks without running it: `etcd -v` starts a server.
+/// Returns whether `program` is on `PATH` or in `/usr/sbin`. It does not run the program, because `etcd -v`,
+/// for example, starts a server.
 pub fn installed(program: &str) -> bool {
     let folders = std::env::var_os("PATH").unwrap_or_default();
     let more = ["/usr/sbin".into()];
@@ -48,7 +50,7 @@ pub fn free_port() -> u16 {
     test_env::keep_port().unwrap()
 }
 
-/// A small generator whose seed is printed when something goes wrong.
+/// An xorshift random number generator whose seed is printed when a test fails.
 pub struct Dice(u64);
 
 impl Dice {
@@ -74,7 +76,8 @@ fn child() {
     test_cluster::child::run_chainfire();
 }
 
-/// Everything for a test; servers are started by [`Bed::serve`].
+/// A Chainfire cluster, a PKI and a data directory for one test. [`Bed::serve`] starts FlashDNS servers on
+/// it.
 pub struct Bed {
     pub chainfire: Members,
     pub store: Client,
@@ -82,7 +85,7 @@ pub struct Bed {
     pub data: TempDir,
 }
 
-/// A running FlashDNS.
+/// A running FlashDNS server.
 pub struct Running {
     pub dns: SocketAddr,
     pub api: SocketAddr,
@@ -93,14 +96,14 @@ pub struct Running {
 impl Running {
     pub async fn stop(self) {
         self.tasks.stop("test");
-        assert!(self.tasks.finished(PATIENCE).await, "tasks were left over");
+        assert!(self.tasks.finished(PATIENCE).await, "some tasks did not stop");
     }
 
     pub fn dig(&self, words: &[&str]) -> Answer {
         dig(self.dns, words)
     }
 
-    /// Value of a metric's line that begins with `name`; 0 when there is none.
+    /// Returns the value of the first metric line that starts with `name`, or 0 if there is none.
     pub async fn metric(&self, pki: &Pki, name: &str) -> u64 {
         let text = self.get(pki, "/metrics").await;
         let line = text.lines().find(|line| line.starts_with(name));
@@ -111,7 +114,7 @@ impl Running {
         self.call(pki, "GET", path, None, None).await.1
     }
 
-    /// One request to the API: status and body.
+    /// Sends an API request with an optional JSON body. Returns the status and the response body.
     pub async fn call(
         &self,
         pki: &Pki,
@@ -124,7 +127,7 @@ impl Running {
         self.send(pki, method, path, token, body).await
     }
 
-    /// Imports a zone file: status and body.
+    /// Imports a zone file. Returns the status and the response body.
     pub async fn import(
         &self,
         pki: &Pki,
@@ -137,7 +140,7 @@ impl Running {
             .await
     }
 
-    /// One request with any body: its media type and its bytes.
+    /// Sends an API request with an optional body, given as its content type and bytes.
     pub async fn send(
         &self,
         pki: &Pki,
@@ -160,12 +163,13 @@ impl Running {
 }
 
 impl Bed {
-    /// `None`, with a visible line, when a program is missing.
+    /// Starts a cluster with one Chainfire member. Reports a skip and returns `None` if `dig` is not
+    /// installed.
     pub fn new() -> Option<Self> {
         Self::with_members(1)
     }
 
-    /// Like [`Bed::new`], with a Chainfire of that size.
+    /// Like [`Bed::new`], with `count` Chainfire members.
     pub fn with_members(count: usize) -> Option<Self> {
         if !installed("dig") {
             skip("dig is not installed (apt install bind9-dnsutils)");
@@ -194,7 +198,7 @@ impl Bed {
         config
     }
 
-    /// With Chainfire at another port, such as a [`Proxy`]'s.
+    /// Returns a configuration that reaches Chainfire through `port`, such as a [`Proxy`]'s.
     pub fn config_via(&self, data: PathBuf, port: u16) -> Config {
         let header = self.pki.config_header("flashdns", "service/flashdns", &data);
         let text = format!(
@@ -247,7 +251,7 @@ impl Bed {
             ttl_s: 30,
             network: 0,
         };
-        // A store whose leader was killed needs a moment.
+        // Retry, because Chainfire may be electing a new leader.
         wait::until_async("the name is stored", PATIENCE, async || {
             self.store.put(published.key(), published.value().unwrap()).await
         })
@@ -256,7 +260,7 @@ impl Bed {
     }
 }
 
-/// A connection to the store that can be cut.
+/// A TCP proxy to Chainfire whose connections can be cut.
 pub struct Proxy {
     pub port: u16,
     link: tokio::sync::watch::Sender<bool>,
@@ -279,7 +283,8 @@ impl Proxy {
                     }
                     let mut far = tokio::net::TcpStream::connect(("127.0.0.1", to)).await?;
                     tokio::select! {
-                        // What came after the cut must not get through when this task runs late.
+                        // Check for the cut first, so that later data does not get through if this task is
+                        // polled late.
                         biased;
                         _ = up.wait_for(|up| !up) => {}
                         _ = tokio::io::copy_bidirectional(&mut near, &mut far) => {}
@@ -305,7 +310,7 @@ impl Drop for Proxy {
     }
 }
 
-/// What `dig` printed.
+/// The parsed output of `dig`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Answer {
     pub status: String,
@@ -315,7 +320,8 @@ pub struct Answer {
     pub text: String,
 }
 
-/// Asks with `dig`; records come as `NAME TTL CLASS TYPE DATA` with single spaces, sorted.
+/// Runs `dig`. The records of each section are sorted, and formatted as `NAME TTL CLASS TYPE DATA` with
+/// single spaces.
 pub fn dig(server: SocketAddr, words: &[&str]) -> Answer {
     let output = Command::new("dig")
         .args(["+time=2", "+tries=1", "-p", &server.port().to_string()])
@@ -324,7 +330,7 @@ pub fn dig(server: SocketAddr, words: &[&str]) -> Answer {
         .output()
         .unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
-    // Addresses rotate, so those of `+short` are sorted too.
+    // The server rotates addresses, so sort those in `+short` output too.
     let address = |line: &&str| line.trim().parse::<IpAddr>().ok();
     let mut lines: Vec<&str> = text.split_inclusive('\n').collect();
     for run in lines.chunk_by_mut(|a, b| address(a).is_some() && address(b).is_some()) {
@@ -355,7 +361,7 @@ pub fn dig(server: SocketAddr, words: &[&str]) -> Answer {
     }
 }
 
-/// Asks until the answer is as wanted; panics with the last answer when that does not come.
+/// Repeats the query until the predicate accepts the answer. Panics with the last answer on timeout.
 pub async fn dig_until(server: SocketAddr, words: &[&str], wanted: impl Fn(&Answer) -> bool) -> Answer {
     wait::until_async(&format!("the answer to {words:?}"), PATIENCE, async || {
         let answer = dig(server, words);
@@ -364,7 +370,7 @@ pub async fn dig_until(server: SocketAddr, words: &[&str], wanted: impl Fn(&Answ
     .await
 }
 
-/// Runs nsupdate on lines of its own language: what it says went wrong, or nothing.
+/// Runs `nsupdate` with the script `lines`, and returns its output, which is empty on success.
 pub fn nsupdate(server: SocketAddr, key: Option<&str>, over_tcp: bool, lines: &str) -> String {
     let mut command = Command::new("nsupdate");
     command.args(["-t", "20", "-r", "2"]);
@@ -397,7 +403,7 @@ pub fn exchange(server: SocketAddr, message: &[u8]) -> Vec<u8> {
     response[..length].to_vec()
 }
 
-/// Waits until a server has each zone's SOA, and prints how long that took.
+/// Waits until the server answers with the SOA of every zone, and prints how long that took.
 pub fn wait_for_zones(how: &str, server: SocketAddr, zones: &[String]) {
     use flashdns_core::incoming::{Query, query, serial_of};
     let started = Instant::now();

@@ -1,4 +1,5 @@
-//! lego and certbot get certificates from Pebble, which checks their DNS-01 challenges against FlashDNS.
+//! Tests that lego and certbot obtain certificates from Pebble, which verifies their DNS-01 challenges
+//! against FlashDNS.
 
 use std::{
     path::Path,
@@ -12,7 +13,7 @@ use crate::common::free_port;
 
 const NAMES: [&str; 3] = ["www.example.org", "*.apps.example.org", "apps.example.org"];
 
-/// A command that sees no proxy or CA settings of the machine.
+/// Builds a command that does not inherit the host's proxy or CA settings.
 fn isolated(program: &str, directory: &Path) -> Command {
     let mut command = Command::new(program);
     command
@@ -29,7 +30,7 @@ fn text(output: &Output) -> String {
     String::from_utf8_lossy(&[&output.stdout[..], &output.stderr].concat()).into_owned()
 }
 
-/// Runs a client, and checks its certificate and that it removed its challenges.
+/// Runs an ACME client, then checks its certificate and that it removed its challenge records.
 fn obtain(world: &World, client: &mut Command, certificate: &Path) {
     let output = client.output().unwrap();
     assert!(output.status.success(), "{}", text(&output));

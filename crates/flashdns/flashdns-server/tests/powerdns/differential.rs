@@ -10,7 +10,7 @@ use crate::common::{dig, free_port};
 const SCHEMA: &str = "/usr/share/pdns-backend-sqlite3/schema/schema.sqlite3.sql";
 const ZONE: &str = "zones/example.org.";
 
-/// Where one of the two servers listens.
+/// The API and DNS endpoints of one of the two servers being compared.
 struct Peer {
     client: reqwest::Client,
     url: String,
@@ -19,7 +19,8 @@ struct Peer {
 }
 
 impl Peer {
-    /// Like curl, sends the body without a media type.
+    /// Sends a request without a content type, as curl does, and returns the status and the normalized body.
+    /// A leading `Z` in `path` stands for the test zone.
     async fn send(&self, method: &str, path: &str, body: &str) -> (u16, Value) {
         let path = match path.strip_prefix('Z') {
             Some(rest) => format!("{LOCALHOST}/{ZONE}{rest}"),
@@ -37,7 +38,7 @@ impl Peer {
             .unwrap();
         let status = response.status().as_u16();
         let text = response.text().await.unwrap();
-        // A zone file, as its records.
+        // A body that is not JSON is a zone file. Compare it as a list of records.
         let lines = text.lines().filter(|line| !line.starts_with('$'));
         let lines = lines.map(|line| Vec::from_iter(line.split_whitespace()).join(" "));
         let mut value = serde_json::from_str(&text).unwrap_or_else(|_| json!(Vec::from_iter(lines)));
@@ -51,7 +52,8 @@ impl Peer {
     }
 }
 
-/// Removes what the guide lists as different, and the order of lists, which PowerDNS does not keep.
+/// Removes the differences that the guide documents, and sorts lists, because PowerDNS does not preserve
+/// their order.
 fn normalize(value: &mut Value) {
     match value {
         Value::Array(items) => {
@@ -66,7 +68,7 @@ fn normalize(value: &mut Value) {
                 "version",
                 "modified_at",
             ] {
-                // The requests give small times; the others come from the clock.
+                // Timestamps set by the requests are small and are compared. All others come from the clock.
                 let is_given = |value: &Value| field == "modified_at" && value.as_u64().unwrap() < 100;
                 if let Some(value) = fields.get_mut(field).filter(|value| !is_given(value)) {
                     *value = json!(value.is_number());
@@ -107,7 +109,7 @@ async fn start_powerdns(world: &World) -> (Daemon, Peer) {
     assert!(created.unwrap().success());
     let dns = free_port();
     let api = free_port();
-    // The empty suffix keeps it from polling powerdns.com.
+    // An empty `--security-poll-suffix` stops PowerDNS from polling powerdns.com.
     let options = format!(
         "--no-config --launch=gsqlite3 --gsqlite3-dnssec --gsqlite3-pragma-synchronous=0 --local-address=127.0.0.1 \
          --local-port={dns} --api --api-key=key --webserver-port={api} --security-poll-suffix= --disable-syslog \
@@ -146,6 +148,7 @@ async fn responses_are_those_of_powerdns() {
         .lines()
         .filter(|line| !line.is_empty() && !line.starts_with('#'))
     {
+        // `!POWERDNS/FLASHDNS` gives the two statuses of a known difference. `~` compares only the status.
         let (known, request) = match line.strip_prefix('!').and_then(|rest| rest.split_once(' ')) {
             Some((statuses, request)) => (Some(statuses), request),
             None => (None, line.trim_start_matches('~')),

@@ -1,4 +1,4 @@
-//! What each kind of key may do through PowerDNS's API.
+//! Tests of what each kind of key may do through the PowerDNS API.
 
 use std::process::Command;
 
@@ -18,6 +18,7 @@ fn replace(name: &str, rtype: &str, content: &str) -> Value {
     json!({"rrsets": [{"name": name, "type": rtype, "ttl": 60, "changetype": "REPLACE", "records": [{"content": content}]}]})
 }
 
+/// Sends a dynamic update signed with the key `dhcp`, and returns whether it succeeded.
 fn updates(world: &World, secret: &str) -> bool {
     let script = world.bed.pki.folder.path().join("update");
     let commands = format!(
@@ -37,7 +38,8 @@ fn updates(world: &World, secret: &str) -> bool {
 async fn a_key_does_no_more_than_its_owner_and_its_limits_allow() {
     let Some(world) = World::new().await else { return };
     let mut zone = replace("www.example.org.", "A", "192.0.2.1");
-    (zone["name"], zone["kind"]) = (json!("example.org."), json!("Native"));
+    zone["name"] = json!("example.org.");
+    zone["kind"] = json!("Native");
     assert_eq!(
         call(&world, &world.operator, "POST", "zones", zone.clone())
             .await
@@ -61,6 +63,7 @@ async fn a_key_does_no_more_than_its_owner_and_its_limits_allow() {
     let challenge = replace("_acme-challenge.www.example.org.", "TXT", "\"t\"");
     let new_key = json!({"name": "more", "algorithm": "hmac-sha256"});
     let new_zone = json!({"name": "other.example.", "kind": "Native"});
+    // Each case lists the expected status for each of `keys`. `Z` in a path stands for the test zone.
     for (method, path, body, expected) in [
         ("GET", "Z", Value::Null, [200, 200, 404]),
         ("PATCH", "Z", challenge, [403, 204, 404]),

@@ -1,4 +1,4 @@
-//! NSD, Knot and BIND as primaries of a FlashDNS.
+//! Runs NSD, Knot or BIND as the primary of a FlashDNS server.
 #![allow(
     unreachable_pub,
     dead_code,
@@ -14,7 +14,7 @@ use std::{
 
 use crate::secondaries::{Kind, Secondary};
 
-/// A server that has zones, its one secondary, and the key that both know.
+/// A third-party primary server, with the TSIG key that it shares with its only secondary.
 pub struct Primary {
     pub server: Secondary,
     folder: PathBuf,
@@ -22,12 +22,12 @@ pub struct Primary {
     serial: u32,
 }
 
-/// A zone file. `times`: refresh, retry, expire.
+/// Returns a zone file. `times` holds the SOA's refresh, retry and expire values.
 fn file(serial: u32, times: &str, records: &str) -> String {
     format!("$TTL 3600\n@ SOA ns hostmaster {serial} {times} 5\n@ NS ns\nns A 192.0.2.53\n{records}")
 }
 
-/// Refresh, retry and expire of the zone that changes, and of one of which copies do not last long.
+/// The SOA's refresh, retry and expire values for each of the two [`zones`].
 const TIMES: [&str; 2] = ["3600 3600 604800", "1 1 2"];
 
 impl Primary {
@@ -56,12 +56,12 @@ impl Primary {
         }
     }
 
-    /// The key as `dig -y` wants it.
+    /// Returns the key in the format of `dig -y`.
     pub fn key(&self) -> &str {
         &self.key
     }
 
-    /// Changes the first zone: an address of `www` follows another.
+    /// Replaces the address of `www` in the first zone.
     pub fn change(&mut self, address: &str) {
         let zone = &zones(self.server.kind)[0];
         if self.server.kind == Kind::Nsd {
@@ -95,10 +95,11 @@ impl Primary {
     }
 }
 
-/// The catalog that Knot makes of its zones.
+/// The catalog zone that Knot generates for its zones.
 pub const KNOT_CATALOG: &str = "catalog.knot.";
 
-/// Names of its zones: one that changes, and one of which copies do not last long.
+/// Returns the names of a primary's two zones: one that the tests change, and one that expires quickly on
+/// secondaries.
 pub fn zones(kind: Kind) -> [String; 2] {
     [
         format!("{}.example.", kind.name()),

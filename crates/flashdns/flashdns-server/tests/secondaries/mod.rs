@@ -1,5 +1,5 @@
-//! NSD, Knot and BIND beside a FlashDNS, started on loopback with all they keep in one folder: as its secondaries here, as
-//! its primaries in `primaries`.
+//! Runs NSD, Knot or BIND on loopback, with all its state in one directory. This module configures them as
+//! secondaries of FlashDNS; `primaries` configures them as primaries.
 #![allow(
     unreachable_pub,
     dead_code,
@@ -27,11 +27,12 @@ pub enum Kind {
 impl Kind {
     pub const ALL: [Self; 3] = [Self::Nsd, Self::Knot, Self::Bind];
 
-    /// What its key is called.
+    /// Returns the package name, which also names the server's TSIG key and directory.
     pub fn name(self) -> &'static str {
         self.package().0
     }
 
+    /// Returns the Debian package and the path of the program.
     fn package(self) -> (&'static str, &'static str) {
         match self {
             Self::Nsd => ("nsd", "/usr/sbin/nsd"),
@@ -40,15 +41,16 @@ impl Kind {
         }
     }
 
-    /// Makes its folder in one for all.
+    /// Creates this server's directory under `all`.
     pub fn folder(self, all: &Path) -> PathBuf {
         let folder = all.join(self.name());
-        // Knot makes the folders in its database's, not that one; without a journal it can only take whole zones.
+        // Knot does not create its database directory. Without it Knot has no journal, and can only do full
+        // transfers.
         std::fs::create_dir_all(folder.join("db")).unwrap();
         folder
     }
 
-    /// Whether it is here; a visible line when not.
+    /// Returns whether the server is installed, and reports a skip if it is not.
     pub fn is_installed(self) -> bool {
         let (package, program) = self.package();
         let is = Path::new(program).is_file();
@@ -59,16 +61,17 @@ impl Kind {
     }
 }
 
-/// Where a secondary gets its zones.
+/// The primary from which a secondary transfers its zones.
 pub struct Primary<'a> {
     pub address: SocketAddr,
     pub key: &'a str,
     pub secret: &'a str,
     pub zones: &'a [&'a str],
-    /// A zone that lists others to have.
+    /// A catalog zone whose members the secondary also transfers.
     pub catalog: Option<&'a str>,
 }
 
+/// A running NSD, Knot or BIND process, which is killed on drop.
 pub struct Secondary {
     pub kind: Kind,
     pub address: SocketAddr,
@@ -88,6 +91,7 @@ pub fn address() -> SocketAddr {
 }
 
 impl Secondary {
+    /// Starts a server as a secondary of `primary`.
     pub fn start(kind: Kind, address: SocketAddr, folder: &Path, primary: &Primary<'_>) -> Self {
         let folder = kind.folder(folder);
         let config = match kind {
@@ -98,7 +102,7 @@ impl Secondary {
         Self::with(kind, address, &folder, config)
     }
 
-    /// Starts a server with a configuration whose files lie in its folder.
+    /// Starts a server with `config`. The configuration file and the log are written to `folder`.
     pub fn with(kind: Kind, address: SocketAddr, folder: &Path, config: String) -> Self {
         let (_, program) = kind.package();
         let arguments: &[&str] = match kind {
@@ -135,7 +139,7 @@ impl Secondary {
         std::fs::read_to_string(&self.log).unwrap_or_default()
     }
 
-    /// Waits until it has a serial of a zone, or a later one.
+    /// Waits until the server has `zone` at `serial` or later.
     pub fn wait_for(&self, zone: &str, serial: &str) {
         let wanted: u32 = serial.parse().unwrap();
         wait::until(
@@ -155,7 +159,8 @@ impl Secondary {
     }
 }
 
-/// A zone as records in canonical order, as a transfer without a key gives it.
+/// Transfers a zone by AXFR, and returns its records in lower case and sorted. `more` holds extra arguments
+/// for `dig`.
 pub fn records(server: SocketAddr, zone: &str, more: &[&str]) -> Vec<String> {
     let mut words = vec![zone, "AXFR", "+onesoa", "+noall", "+answer"];
     words.extend(more);

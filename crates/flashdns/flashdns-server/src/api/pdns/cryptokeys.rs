@@ -1,4 +1,5 @@
-//! DNSSEC keys. FlashDNS manages the phases of keys itself, so only the requests that fit a rollover are accepted.
+//! The PowerDNS API for DNSSEC keys. FlashDNS manages key phases itself, so it accepts only requests that map
+//! to a rollover.
 
 use axum::{Json, body::Body, http::StatusCode};
 use flashdns_client::{
@@ -29,7 +30,8 @@ async fn status(call: &Call, target: &Target) -> Result<Option<DnssecStatus>, Ap
     }
 }
 
-/// The data of the zone's NSEC3PARAM record, as far as the caller may see its DNSSEC settings.
+/// Returns the data of the zone's NSEC3PARAM record, if it has one and the caller may see its DNSSEC
+/// settings.
 pub(super) async fn nsec3param(call: &Call, target: &Target) -> Result<Option<String>, ApiError> {
     if !target.details.signed || call.open(GET, &target.details.id).is_err() {
         return Ok(None);
@@ -43,7 +45,7 @@ pub(super) async fn nsec3param(call: &Call, target: &Target) -> Result<Option<St
         }))
 }
 
-/// The NSEC3 parameters of a request, for a zone that `is_signed` before it.
+/// Parses and validates the request's `nsec3param`. `is_signed` is the zone's state before the request.
 pub(super) fn check(request: &PowerDnsZoneRequest, is_signed: bool) -> Result<Option<Denial>, ApiError> {
     let Some(text) = request.nsec3param.as_deref().filter(|text| !text.is_empty()) else {
         return Ok(None);
@@ -69,7 +71,7 @@ async fn sign(call: &Call, id: &str) -> Result<DnssecStatus, ApiError> {
         .await
 }
 
-/// Applies `dnssec` and `nsec3param` of a zone object.
+/// Applies the `dnssec` and `nsec3param` fields of a zone object.
 pub(super) async fn apply(call: &Call, id: &str, request: &PowerDnsZoneRequest) -> Result<(), ApiError> {
     let before = status(call, &call.open(GET, id)?).await?;
     let nsec3 = check(request, before.is_some())?;
@@ -90,7 +92,7 @@ pub(super) async fn apply(call: &Call, id: &str, request: &PowerDnsZoneRequest) 
     Ok(())
 }
 
-/// The name of a DNSKEY's algorithm, and the key's size in bits.
+/// Returns the name of a DNSKEY's algorithm, and the key's size in bits.
 fn algorithm(dnskey: &[u8]) -> (&'static str, u16) {
     // RFC 3110, 2: the exponent's length, the exponent, and the modulus.
     let modulus = dnskey
@@ -146,7 +148,7 @@ async fn all_keys(call: &Call, target: &Target) -> Result<Vec<PowerDnsCryptokey>
         .unwrap_or_default())
 }
 
-/// Removes the key that the path names from a list.
+/// Removes the key that the request path selects from `keys`, and returns it.
 fn take_key(call: &Call, keys: &mut Vec<PowerDnsCryptokey>) -> Result<PowerDnsCryptokey, ApiError> {
     let id = call.parameter("id");
     let at = keys.iter().position(|key| id.parse() == Ok(key.id));

@@ -1,4 +1,4 @@
-//! What every handler shares: PowerDNS's errors, authentication, and the parts of a request.
+//! Error responses, authentication and request extraction for all PowerDNS API handlers.
 
 use std::time::Instant;
 
@@ -70,13 +70,13 @@ impl IntoResponse for PdnsError {
     }
 }
 
-/// Refuses a request with 422.
+/// Returns a 422 error.
 pub(super) fn unprocessable<T>(message: impl Into<String>) -> PdnsResult<T> {
     Err(invalid(message).into())
 }
 
-/// Reads JSON whatever the media type says. Handlers call this after their permission check, since a body can be large.
-/// The frame limits its size.
+/// Parses the body as JSON, regardless of the content type. Handlers call this after their permission check,
+/// because a body can be large. The API router's body limit bounds its size.
 pub(super) async fn json<T: DeserializeOwned>(body: Body) -> PdnsResult<T> {
     let bytes = axum::body::to_bytes(body, usize::MAX).await.map_err(|error| {
         let message = format!("cannot read the request body: {error}");
@@ -156,7 +156,7 @@ fn limited_key() -> PdnsError {
 }
 
 impl Call {
-    /// A path parameter.
+    /// Returns a path parameter, or an empty string if the route has no such parameter.
     pub(super) fn parameter(&self, name: &str) -> &str {
         self.parameters
             .iter()
@@ -169,7 +169,8 @@ impl Call {
         Ok(query)
     }
 
-    /// Refuses a key that is limited to some zones, names or types, which may only read and change those records.
+    /// Rejects a key that is limited to certain zones, names or types. Such a key may only read and change
+    /// those records.
     pub(super) fn require_zone_management(&self) -> PdnsResult<()> {
         if self.key.scope.limits_records() {
             Err(limited_key())
@@ -178,7 +179,7 @@ impl Call {
         }
     }
 
-    /// Refuses a key with any limit, for what could escape that limit.
+    /// Rejects a key that has any limit. Used for operations that could bypass the limit.
     pub(super) fn require_unlimited_key(&self) -> PdnsResult<()> {
         if self.key.scope.is_unlimited() {
             Ok(())
@@ -187,24 +188,27 @@ impl Call {
         }
     }
 
-    /// The zone in the path, if the caller may do `action` in it.
+    /// Returns the zone that the path names, if the caller may perform `action` on it.
     pub(super) fn target(&self, action: &'static str) -> Result<Target, ApiError> {
         self.open(action, &names::from_id(self.parameter("zone")))
     }
 
-    /// As [`Self::target`], for changing more than records.
+    /// Like [`Self::target`], for operations that go beyond a zone's records.
     pub(super) fn managed_target(&self, action: &'static str) -> PdnsResult<Target> {
         self.require_zone_management()?;
         Ok(self.target(action)?)
     }
 
+    /// Returns the zone that `reference` selects, if both the caller's permissions and the key's limits allow
+    /// `action`.
     pub(super) fn open(&self, action: &'static str, reference: &str) -> Result<Target, ApiError> {
         match self.app.open_zone(&self.ctx, action, reference) {
             Ok(zone) if self.app.key_reaches(&self.key, &zone) => Ok(Target {
                 details: self.app.details(&zone),
                 zone: Some(zone),
             }),
-            // This is how `open_zone` refuses a secondary zone, once the permission check has passed.
+            // `open_zone` returns `FailedPrecondition` for a secondary zone, after the permission check has
+            // passed.
             Err(error) if error.kind == ErrorKind::FailedPrecondition && self.key.scope.is_unlimited() => {
                 Ok(Target {
                     details: self.app.get_zone(&self.ctx, reference)?,
@@ -216,11 +220,11 @@ impl Call {
         }
     }
 
-    /// The zones in which the caller may do `action`.
+    /// Returns all zones on which the caller may perform `action`.
     pub(super) fn targets(&self, action: &'static str) -> Result<Vec<Target>, ApiError> {
         let zones = self.app.list_zones(&self.ctx)?.into_iter();
         let target = |details: ZoneDetails| match details.copy {
-            // Opening each secondary zone would compute its warnings.
+            // Check a secondary zone directly, because `open` would also compute its warnings.
             Some(_) => {
                 let is_allowed =
                     self.key.scope.is_unlimited() && self.ctx.check(action, &self.app.resource(None)).is_ok();

@@ -1,4 +1,4 @@
-//! Zone metadata. Some kinds are views of a zone's options; the others are only stored.
+//! The PowerDNS API for zone metadata. Some kinds map to a zone's options; the others are stored as they are.
 
 use std::net::SocketAddr;
 
@@ -15,7 +15,8 @@ use super::{
 };
 use crate::api::{app::invalid, zones::apply_update};
 
-/// Keys for fields of the zone object. They are no valid kinds, so they are never listed.
+/// Metadata keys that store fields of the zone object. `kind` and `account` are not valid metadata kinds, so
+/// they are never listed.
 pub(super) const KIND: &str = "kind";
 pub(super) const ACCOUNT: &str = "account";
 pub(super) const SOA_EDIT_API: &str = "SOA-EDIT-API";
@@ -44,7 +45,7 @@ const WRITABLE: &[&str] = &[
     "SOA-EDIT-DNSUPDATE",
     UPDATE_KEYS,
 ];
-/// Kinds that change only through the zone object, if at all.
+/// Kinds that can be changed only through the zone object, or not at all.
 const READ_ONLY: &[&str] = &[
     API_RECTIFY,
     AXFR_MASTER_TSIG,
@@ -60,7 +61,7 @@ fn options(target: &Target) -> Option<&ZoneOptions> {
     Some(target.zone.as_ref()?.primary()?.options())
 }
 
-/// The first value stored under a key.
+/// Returns the first metadata value stored under `key`.
 pub(super) fn stored(target: &Target, key: &str) -> Option<String> {
     options(target)?.metadata.get(key)?.first().cloned()
 }
@@ -150,7 +151,7 @@ fn unsupported(kind: &str) -> ApiError {
     invalid(format!("Unsupported metadata kind '{kind:.80}'")).hint("your own kinds start with `X-`")
 }
 
-/// Stores values; with `keep`, in addition to the present ones.
+/// Replaces the values of `kind`, or with `keep`, adds to the existing ones.
 async fn write(
     call: &Call,
     target: &Target,

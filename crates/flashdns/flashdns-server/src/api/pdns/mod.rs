@@ -1,7 +1,7 @@
 //! The HTTP API of the PowerDNS Authoritative Server, under `/api`. `tests/powerdns` compares it with the real one.
 //!
-//! `X-API-Key` is `NAME:SECRET` of a TSIG key, and has the permissions of the key's owner within the key's limits. Records of
-//! running VMs are not shown, so that no tool deletes them.
+//! `X-API-Key` is `NAME:SECRET` of a TSIG key. It grants the permissions of the key's owner, within the key's
+//! limits. Records of running VMs are hidden, so that no tool deletes them.
 
 mod cryptokeys;
 mod extract;
@@ -26,7 +26,7 @@ use utoipa::OpenApi;
 
 use super::app::App;
 
-/// All paths begin with this.
+/// The prefix of all paths of this API.
 pub(super) const PREFIX: &str = "/api";
 const SERVER: &str = "/api/v1/servers/localhost";
 
@@ -71,12 +71,12 @@ const SERVER: &str = "/api/v1/servers/localhost";
 )]
 struct Document;
 
-/// The operations of [`router`].
+/// Returns the OpenAPI description of [`router`].
 pub(super) fn openapi() -> utoipa::openapi::OpenApi {
     Document::openapi()
 }
 
-/// Adds PowerDNS's authentication and error body to its operations.
+/// Adds PowerDNS's security scheme and error responses to every operation of this API in `document`.
 pub(super) fn complete_document(document: &mut Value) {
     document["components"]["securitySchemes"]["powerdns"] = json!({
         "type": "apiKey", "in": "header", "name": "X-API-Key", "description": "`NAME:SECRET` of a TSIG key.",
@@ -96,7 +96,6 @@ pub(super) fn complete_document(document: &mut Value) {
     }
 }
 
-/// The routes.
 pub(super) fn router(app: App) -> Router {
     Router::new()
         .route("/api", get(BoxedHandler::new(server::versions)))

@@ -1,4 +1,4 @@
-//! Names as PowerDNS spells them.
+//! Parses and formats DNS names and IDs as PowerDNS does.
 
 use flashdns_core::DnsName;
 use hearth_service::error::ApiError;
@@ -14,7 +14,7 @@ pub(super) fn show(name: &DnsName) -> String {
     unescape_slashes(&name.to_string())
 }
 
-/// The ID of a zone or key in URLs, in which `=XX` stands for a byte.
+/// Encodes a zone or key name as the ID used in URLs, in which `=XX` escapes a byte.
 pub fn to_id(reference: &str) -> String {
     let escape = |byte: u8| match byte {
         b'.' | b'-' => char::from(byte).to_string(),
@@ -24,7 +24,7 @@ pub fn to_id(reference: &str) -> String {
     unescape_slashes(reference).bytes().map(escape).collect()
 }
 
-/// Decodes such an ID.
+/// Decodes an ID produced by [`to_id`].
 pub fn from_id(id: &str) -> String {
     let mut parts = id.split('=');
     let mut reference = parts.next().unwrap_or_default().to_owned();
@@ -39,13 +39,14 @@ pub fn from_id(id: &str) -> String {
     reference
 }
 
-/// Reads any name, with or without its trailing dot.
+/// Parses any name, with or without its trailing dot.
 pub(super) fn parse(text: &str) -> Result<DnsName, ApiError> {
     text.parse()
         .map_err(|error| invalid(format!("invalid name `{text:.300}`: {error}")))
 }
 
-/// Reads a name as PowerDNS demands it: with its trailing dot, and with the characters of host names, `_`, `/` and `*` only.
+/// Parses a name by PowerDNS's rules: it needs the trailing dot, and may contain only host name characters,
+/// `_`, `/` and `*`.
 pub(super) fn parse_canonical(text: &str) -> Result<DnsName, ApiError> {
     let name = parse(text)?;
     if !text.ends_with('.') {

@@ -1,4 +1,4 @@
-//! PATCH of a zone's RRsets.
+//! The PowerDNS API's `PATCH` of a zone's RRsets.
 
 use std::collections::BTreeSet;
 
@@ -56,7 +56,7 @@ pub(super) async fn patch(call: Call, body: Body) -> PdnsResult<StatusCode> {
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// The changes, deletions first.
+/// Parses and validates the changes in `patch`, and orders deletions first.
 fn read(reader: &Reader, patch: &Patch) -> Result<Vec<Change>, ApiError> {
     let mut changes = Vec::with_capacity(patch.rrsets.len());
     let mut seen = BTreeSet::new();
@@ -65,7 +65,7 @@ fn read(reader: &Reader, patch: &Patch) -> Result<Vec<Change>, ApiError> {
         let kind = rrset
             .changetype
             .ok_or_else(|| invalid(format!("{} has no `changetype`", label())))?;
-        // PowerDNS's words, which clients look for.
+        // Keep PowerDNS's wording, because clients match on it.
         if kind == ChangeType::Replace && rrset.records.is_none() && rrset.comments.is_none() {
             return Err(invalid(format!("No change for {}", label())).hint(
                 "REPLACE needs `records`, also to change only the TTL; to remove the RRset, use DELETE",
@@ -85,6 +85,7 @@ fn read(reader: &Reader, patch: &Patch) -> Result<Vec<Change>, ApiError> {
     Ok(changes.into_iter().map(|(_, change)| change).collect())
 }
 
+/// Rejects a CNAME next to other records, and a DNAME next to a delegation.
 pub(super) fn check_conflicts(apex: &DnsName, name: &DnsName, data: &NameData) -> Result<(), ApiError> {
     let has = |rtype| data.set(rtype).is_some();
     let rtype = if has(Rtype::CNAME) && data.sets.len() > 1 {

@@ -1,4 +1,4 @@
-//! Converts between PowerDNS's RRsets and what is stored at a name.
+//! Converts between PowerDNS's RRsets and the data stored at a name.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +18,7 @@ const VERBATIM: [Rtype; 2] = [Rtype::TXT, Rtype(99)];
 fn content(rtype: Rtype, rdata: &[u8]) -> String {
     let shown = text::show_rdata(rtype, rdata);
     match rtype {
-        // PowerDNS quotes a list of protocols only if it has to.
+        // PowerDNS quotes the ALPN list only if it contains special characters.
         Rtype::SVCB | Rtype::HTTPS => {
             let unquote = |word: &str| match word
                 .strip_prefix("alpn=\"")
@@ -34,7 +34,7 @@ fn content(rtype: Rtype, rdata: &[u8]) -> String {
     }
 }
 
-/// The RRsets of a name, with disabled records and comments.
+/// Returns the RRsets of a name whose type passes the filter, including disabled records and comments.
 pub(super) fn show(name: &DnsName, data: &NameData, wanted: &dyn Fn(Rtype) -> bool) -> Vec<PowerDnsRrSet> {
     let types = data
         .sets
@@ -45,7 +45,7 @@ pub(super) fn show(name: &DnsName, data: &NameData, wanted: &dyn Fn(Rtype) -> bo
         let set = data.set(rtype);
         let note = data.annotation(rtype);
         let served = set.map_or(&[][..], RrSet::rdatas);
-        // Another API may have added a record that is disabled here.
+        // Another API may since have added a record that is disabled here. List it only once, as enabled.
         let disabled = note
             .iter()
             .flat_map(|note| &note.disabled)
@@ -94,6 +94,7 @@ pub(super) fn show(name: &DnsName, data: &NameData, wanted: &dyn Fn(Rtype) -> bo
 pub(super) struct Records {
     pub(super) served: Option<RrSet>,
     disabled: Option<RrSet>,
+    /// The original text of records in [`VERBATIM`] types, where it differs from the canonical form.
     spellings: Vec<String>,
 }
 
@@ -102,14 +103,15 @@ pub(super) struct Change {
     pub(super) name: DnsName,
     pub(super) rtype: Rtype,
     pub(super) kind: ChangeType,
-    /// `None`: unchanged.
+    /// The new records, or `None` to leave them unchanged.
     pub(super) records: Option<Records>,
     comments: Option<Vec<Comment>>,
 }
 
-/// Reads the RRsets of a request.
+/// Parses and validates the RRsets of a request.
 pub(super) struct Reader {
-    /// Also refuse what only PowerDNS refuses. Built-in zones have always accepted it, and keep doing so.
+    /// Whether to also reject input that only PowerDNS rejects. It is off for built-in zones, which have
+    /// always accepted such input.
     pub(super) is_strict: bool,
     pub(super) now_s: u64,
 }
@@ -198,7 +200,8 @@ impl Reader {
     }
 }
 
-/// Whether the target of an NS, MX or SRV record is a host name. The root means "no service".
+/// Returns whether the target of an NS, MX or SRV record is a host name. The root is accepted, because it
+/// means "no service".
 fn targets_host(rtype: Rtype, rdata: &[u8]) -> bool {
     let offset = match rtype {
         Rtype::NS => 0,

@@ -1,4 +1,4 @@
-//! Search in the names and contents of the zones that the caller may read.
+//! Searches the names, records and comments of the zones that the caller may read.
 
 use axum::Json;
 use serde::Deserialize;
@@ -18,10 +18,11 @@ const MAX_PATTERN_BYTES: usize = 255;
 #[derive(Deserialize, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
 struct SearchQuery {
-    /// What a whole name or content must match, without a trailing dot. `*` matches any text, and `?` one character.
+    /// Pattern that a whole name or content must match, without a trailing dot. `*` matches any text, and `?`
+    /// matches one character.
     #[param(min_length = 1, max_length = 255)]
     q: String,
-    /// The most results to return; more than 10 000 counts as 10 000. Default: 100.
+    /// Maximum number of results. A value above 10 000 is treated as 10 000. Default: 100.
     #[param(minimum = 1)]
     max: Option<usize>,
     /// `all` (default), `zone`, `record` or `comment`.
@@ -39,7 +40,8 @@ impl Search {
         self.object_type == "all" || self.object_type == object_type
     }
 
-    /// Ignores case, and a trailing dot, which PowerDNS does not store.
+    /// Matches `text` against the glob pattern, ignoring case and a trailing dot, which PowerDNS does not
+    /// store.
     fn matches(&self, text: &str) -> bool {
         let text: Vec<char> = text
             .strip_suffix('.')
@@ -49,7 +51,7 @@ impl Search {
             .collect();
         let mut pattern = self.pattern.as_slice();
         let mut text = text.as_slice();
-        // Where to go on if what follows the last `*` does not match.
+        // The position to backtrack to if the pattern after the last `*` does not match.
         let mut retry: Option<(&[char], &[char])> = None;
         loop {
             match (pattern, text) {

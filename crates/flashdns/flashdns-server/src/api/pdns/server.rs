@@ -1,4 +1,4 @@
-//! Discovery, and the endpoints that describe the server.
+//! The PowerDNS API's discovery and server information endpoints.
 
 use std::time::Instant;
 
@@ -13,7 +13,7 @@ use super::{
     wire::{PowerDnsServer, PowerDnsSetting, ServerPath},
 };
 
-/// Tools choose their requests by this version.
+/// The PowerDNS version to report. Tools use it to choose which requests to send.
 const VERSION: &str = "4.9.0";
 
 #[derive(Clone, Copy)]

@@ -22,7 +22,7 @@ pub(super) enum Kind {
     Secondary { catalog: bool },
 }
 
-/// Refuses the settings that FlashDNS does not have; returns the kind.
+/// Rejects settings that FlashDNS does not support, and returns the requested kind.
 pub(super) fn check(request: &PowerDnsZoneRequest) -> Result<Option<Kind>, ApiError> {
     if request.nsec3narrow == Some(true) {
         return Err(invalid("`nsec3narrow` is not supported"));
@@ -44,7 +44,7 @@ fn is_set<T: Default + PartialEq>(value: Option<&T>) -> bool {
     value.is_some_and(|value| *value != T::default())
 }
 
-/// The options of a secondary zone.
+/// Converts the request into the options of a secondary zone.
 pub(super) fn secondary_options(request: &PowerDnsZoneRequest) -> Result<ZoneUpdate, ApiError> {
     if is_set(request.account.as_ref())
         || is_set(request.catalog.as_ref())
@@ -62,7 +62,8 @@ pub(super) fn secondary_options(request: &PowerDnsZoneRequest) -> Result<ZoneUpd
     Ok(update)
 }
 
-/// The key for a secondary zone's transfers; empty for none.
+/// Returns the requested TSIG key for a secondary zone's transfers. An empty name removes the key, and `None`
+/// leaves it unchanged.
 pub(super) fn secondary_key(request: &PowerDnsZoneRequest) -> Result<Option<String>, ApiError> {
     match request.slave_tsig_key_ids.as_deref() {
         None => Ok(None),
@@ -151,7 +152,8 @@ pub(super) async fn update(call: Call, body: Body) -> PdnsResult<StatusCode> {
         return unprocessable("a primary zone cannot become a secondary zone; delete it and create it again");
     }
     cryptokeys::check(&request, target.details.signed)?;
-    // A built-in zone has no options, but tools send the ones that they were shown.
+    // A built-in zone has no options, but tools send back the defaults that they read. Only other values
+    // count as a change.
     let has_options = matches!(kind, Some(Kind::Master | Kind::Producer))
         || is_set(request.catalog.as_ref())
         || is_set(request.account.as_ref())

@@ -76,7 +76,7 @@ pub(super) async fn get(call: Call) -> PdnsResult<Json<PowerDnsTsigKey>> {
     Ok(Json(shown(&key.name, key.algorithm, String::new())))
 }
 
-/// Routed for its error, but not described, because it never succeeds.
+/// Always fails. The route exists to return a helpful error, and is left out of the OpenAPI document.
 pub(super) async fn update(call: Call) -> PdnsResult<StatusCode> {
     let Json(key) = get(call).await?;
     unprocessable(format!(

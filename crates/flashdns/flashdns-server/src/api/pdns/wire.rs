@@ -1,17 +1,18 @@
-//! Bodies and parameters of the PowerDNS API. As there, unknown request fields are ignored and null means absent.
+//! Bodies and parameters of the PowerDNS API. As in PowerDNS, unknown request fields are ignored and null
+//! means absent.
 
 use serde::{Deserialize, Deserializer, Serialize, de::Error};
 use serde_json::Value;
 use utoipa::{IntoParams, ToSchema};
 
-/// How to change an RRset, in any case.
+/// How to change an RRset. The value is case-insensitive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, ToSchema)]
 #[serde(rename_all = "UPPERCASE", try_from = "String")]
 #[schema(as = PowerDnsChangeType)]
 pub(super) enum ChangeType {
-    /// Replace its records. An empty list deletes them.
+    /// Replace the RRset's records. An empty list deletes them.
     Replace,
-    /// Delete it.
+    /// Delete the RRset.
     Delete,
 }
 
@@ -27,7 +28,7 @@ impl TryFrom<String> for ChangeType {
     }
 }
 
-/// A number, also as a string: clients built on templates send `"300"`.
+/// Deserializes a number that may also be a string, because template-based clients send `"300"`.
 fn number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u32>, D::Error> {
     let text = match Value::deserialize(deserializer)? {
         Value::Null => return Ok(None),
@@ -84,7 +85,7 @@ pub(super) struct RecordPatch {
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub(super) struct PowerDnsComment {
     pub(super) content: String,
-    /// Its author.
+    /// The author of the comment.
     pub(super) account: Option<String>,
     /// Unix seconds. Default: now.
     #[serde(default, deserialize_with = "number")]
@@ -103,7 +104,7 @@ pub(super) struct PowerDnsRrSet {
     pub(super) records: Vec<RecordPatch>,
 }
 
-/// A zone. Lists have only some of the optional fields.
+/// A zone. List responses omit some of the optional fields.
 #[derive(Debug, Default, Serialize, ToSchema)]
 pub(super) struct PowerDnsZone {
     pub(super) id: String,
@@ -154,7 +155,7 @@ pub(super) struct PowerDnsZoneRequest {
     pub(super) rrsets: Option<Vec<RrSetPatch>>,
     /// The records of a new zone, as a zone file.
     pub(super) zone: Option<String>,
-    /// The serial of a new zone that is given no SOA.
+    /// The serial of a new zone, if the request has no SOA.
     #[serde(default, deserialize_with = "number")]
     #[schema(format = Int64, maximum = 4294967295_u32)]
     pub(super) serial: Option<u32>,
@@ -166,7 +167,7 @@ pub(super) struct PowerDnsZoneRequest {
     pub(super) soa_edit_api: Option<String>,
     pub(super) soa_edit: Option<String>,
     pub(super) api_rectify: Option<bool>,
-    /// Start or stop signing, at once.
+    /// Start or stop signing immediately.
     pub(super) dnssec: Option<bool>,
     /// Data of the NSEC3PARAM record, or empty for NSEC.
     pub(super) nsec3param: Option<String>,
@@ -236,7 +237,7 @@ pub(super) struct PowerDnsCryptokey {
     pub(super) ds: Vec<String>,
 }
 
-/// A DNSSEC key to generate or import, or the state that a key shall have.
+/// A DNSSEC key to generate or import, or the desired state of an existing key.
 #[derive(Deserialize, ToSchema)]
 pub(super) struct PowerDnsCryptokeyRequest {
     /// `ksk`, `zsk` or `csk`.

@@ -1,4 +1,4 @@
-//! Listing, reading, creating and deleting zones, and the actions on a zone.
+//! The PowerDNS API for listing, reading, creating and deleting zones, and for actions such as NOTIFY.
 
 use axum::{
     Json,
@@ -32,10 +32,10 @@ use crate::api::{
     zones::NewPrimary,
 };
 
-/// The TTL of the NS records that `nameservers` makes, as in PowerDNS.
+/// The TTL of the NS records created from `nameservers`, as in PowerDNS.
 const DEFAULT_TTL_S: u32 = 3600;
 
-/// The fields that lists have.
+/// Returns a zone with only the fields that appear in list responses.
 fn summary(target: &Target) -> PowerDnsZone {
     let details = &target.details;
     let id = names::to_id(&target.details.id);
@@ -74,7 +74,7 @@ fn summary(target: &Target) -> PowerDnsZone {
     }
 }
 
-/// All names of a zone, or one.
+/// Returns the data of all names in a zone, or only of the name `only`.
 pub(super) async fn read(call: &Call, target: &Target, only: Option<DnsName>) -> Result<Names, ApiError> {
     let app = &call.app;
     let apex = names::parse(&target.details.name)?;
@@ -96,7 +96,8 @@ pub(super) async fn read(call: &Call, target: &Target, only: Option<DnsName>) ->
             app.secondary_names(zone, only).await?
         }
     };
-    // The name server's default addresses cannot be deleted, so a tool that saw them would try again in every run.
+    // Hide the name server's default addresses. They cannot be deleted, so a tool that saw them would try to
+    // delete them in every run.
     if let (Some(ZoneRef::Cluster(_)), Ok(server), Ok(defaults)) =
         (&target.zone, app.zones.server(), app.zones.server_addresses())
         && let Some(data) = all
@@ -222,7 +223,7 @@ pub(super) async fn create(call: Call, body: Body) -> PdnsResult<(StatusCode, Js
             .as_deref()
             .ok_or_else(|| invalid("a zone needs a `name`"))?,
     )?;
-    // A private zone of this name counts too: the same ID would select the new zone from now on.
+    // A private zone of this name also conflicts, because its ID would then select the new zone.
     if call.open("dns.zone.get", &name.to_string()).is_ok() {
         return Err(ApiError::new(
             ErrorKind::AlreadyExists,
@@ -275,6 +276,8 @@ pub(super) async fn create(call: Call, body: Body) -> PdnsResult<(StatusCode, Js
     Ok((StatusCode::CREATED, Json(describe(&call, &target, query).await?)))
 }
 
+/// Builds a new zone's records from the request's zone file or RRsets and its `nameservers`, and adds a
+/// default SOA if there is none.
 async fn first_records(
     call: &Call,
     apex: &DnsName,
