@@ -1,7 +1,9 @@
-//! Contexts: the cluster that commands talk to and the user's session, in ~/.config/hearth/config.toml (or $HEARTH_CONFIG).
+//! CLI contexts. A context holds the cluster that commands talk to and the user's session. Contexts are
+//! stored in `~/.config/hearth/config.toml` (or `$HEARTH_CONFIG`).
 //!
-//! Tokens are renewed before they expire. Refresh tokens rotate, so whoever renews holds a lock
-//! and reads the file again first: two commands at once do not end each other's session.
+//! Access tokens are refreshed before they expire. Refresh tokens rotate, so a command takes a file lock and
+//! rereads the file before it refreshes. Otherwise two concurrent commands could invalidate each other's
+//! session.
 
 mod discovery;
 mod endpoints;
@@ -39,18 +41,18 @@ use crate::failure::fail;
 
 const FORMAT: Format = Format::new("the context file", 1);
 
-/// The whole file.
+/// The contents of the context file.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Contexts {
-    /// Name of the context used when none is named.
+    /// Name of the context to use when none is specified.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     current: Option<String>,
     #[serde(default)]
     contexts: BTreeMap<String, Settings>,
 }
 
-/// One cluster and one sign-in.
+/// The settings of one context: a cluster and a session.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Settings {
@@ -66,18 +68,19 @@ pub(crate) struct Settings {
     pub(crate) flaredb: Option<String>,
     /// The trusted CA certificates: the cluster's, or the system's trust store.
     pub(crate) ca: PathBuf,
-    /// Project that is meant when none is named.
+    /// The default project.
     pub(crate) project: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) session: Option<Session>,
 }
 
-/// The file and the context in it that a command works with.
+/// The context that a command uses. It gives access to the context file and creates API clients.
 #[derive(Clone)]
 pub(crate) struct Context {
     path: PathBuf,
     name: Option<String>,
-    /// Fixed at the first use, so that `hearth context use` does not redirect a command that is running.
+    /// The context's name. It is fixed at first use, so that `hearth context use` does not redirect a running
+    /// command.
     selected: Arc<Mutex<Option<String>>>,
     environment: Environment,
     idempotency_key: Option<String>,
@@ -99,7 +102,8 @@ impl Context {
         }
     }
 
-    /// A context whose clients send this key with every change. Token refreshes never carry it.
+    /// Returns a context whose clients send this key with every mutating request. Token refreshes never carry
+    /// it.
     pub(crate) fn with_idempotency_key(self, idempotency_key: Option<String>) -> Context {
         Context {
             idempotency_key,
@@ -107,7 +111,8 @@ impl Context {
         }
     }
 
-    /// A context that HEARTH_URL, HEARTH_API_KEY and HEARTH_CA_FILE override.
+    /// Returns a context in which `HEARTH_URL`, `HEARTH_API_KEY` and `HEARTH_CA_FILE` override the saved
+    /// settings.
     pub(crate) fn with_environment(self) -> Context {
         Context {
             environment: Environment::read(),
@@ -115,7 +120,7 @@ impl Context {
         }
     }
 
-    /// Whether the environment names the cluster or the credential.
+    /// Whether environment variables specify the cluster or the credential.
     pub(crate) const fn is_from_environment(&self) -> bool {
         self.environment.url.is_some() || self.environment.api_key.is_some()
     }
@@ -136,18 +141,18 @@ impl Context {
         Ok(cached.insert(Arc::new(endpoints)).clone())
     }
 
-    /// Stores what `hearth login` has learned about the cluster, replacing what was known.
+    /// Stores the discovery result of `hearth login`, replacing any earlier one.
     pub(crate) fn save_discovery(&self, settings: &Settings, discovery: Option<&Discovery>) -> Result<()> {
         endpoints::remember(settings, discovery, &self.sibling_file("nodes")?)
     }
 
-    /// Whether a context trusts this CA file.
+    /// Whether any context trusts this CA file.
     pub(crate) fn has_ca(&self, ca: &std::path::Path) -> bool {
         self.read()
             .is_ok_and(|file| file.contexts.values().any(|settings| settings.ca == ca))
     }
 
-    /// Aegis without a session.
+    /// Returns an unauthenticated Aegis client.
     pub(crate) async fn anonymous(&self, settings: &Settings) -> Result<AegisClient> {
         let endpoints = self.endpoints(settings).await?;
         Ok(AegisClient::new(
@@ -156,13 +161,13 @@ impl Context {
         )?)
     }
 
-    /// Aegis with this token and the command's idempotency key.
+    /// Returns an Aegis client with this token and the command's idempotency key.
     pub(crate) async fn aegis_with_token(&self, token: &str) -> Result<AegisClient> {
         let client = self.anonymous(&self.settings()?).await?.with_token(token);
         Ok(self.keyed(client, |client, key| client.with_idempotency_key(key)))
     }
 
-    /// A service's comma-separated URLs, and the file of trusted CAs.
+    /// Returns a service's comma-separated URLs, and the file of trusted CAs.
     async fn target(&self, service: Service) -> Result<(String, PathBuf)> {
         let settings = self.settings()?;
         let endpoints = self.endpoints(&settings).await?;
@@ -221,20 +226,21 @@ impl Context {
         Ok(settings)
     }
 
-    /// Stores a change of the selected context.
+    /// Saves the settings of the selected context.
     pub(crate) fn save(&self, settings: &Settings) -> Result<()> {
         let _lock = self.lock()?;
         self.store(settings)
     }
 
-    /// Has the next request renew the access token, since it is void.
+    /// Marks the access token as expired, so that the next request refreshes it. Call this when the token has
+    /// been invalidated.
     pub(crate) fn forget_access_token(&self) -> Result<()> {
         if self.environment.api_key.is_some() {
             return Ok(());
         }
         let _lock = self.lock()?;
         let mut settings = self.settings()?;
-        // An API key stands there without one, and stays good.
+        // A session without a refresh token holds an API key, which remains valid.
         if let Some(session) = &mut settings.session
             && session.refresh_token.is_some()
         {
@@ -243,7 +249,7 @@ impl Context {
         self.store(&settings)
     }
 
-    /// The caller holds the lock.
+    /// Writes the settings of the selected context. The caller must hold the file lock.
     fn store(&self, settings: &Settings) -> Result<()> {
         let mut file = self.read()?;
         let name = self.chosen(&file);
@@ -274,7 +280,7 @@ impl Context {
         Ok(file)
     }
 
-    /// An access token that has some life left.
+    /// Returns an access token, refreshing it first if it is about to expire.
     pub(crate) async fn access_token(&self) -> Result<String> {
         let settings = self.settings()?;
         if let Some(session) = &settings.session
@@ -287,7 +293,8 @@ impl Context {
 
     async fn refresh(&self) -> Result<String> {
         let sign_in = |why: &str| fail(ErrorKind::Unauthenticated, why, "sign in with `hearth login`");
-        // Two requests of one command take turns here; the file lock is between commands.
+        // The mutex serializes the requests of one command, and the file lock serializes commands. The
+        // session is reread under both, because another request may have refreshed it in the meantime.
         let _turn = self.turn.lock().await;
         let _lock = self.lock()?;
         let mut settings = self.settings()?;
@@ -315,8 +322,8 @@ impl Context {
         Ok(access)
     }
 
-    /// An access token that makes lasting credentials; `None` when the sign-in is too old for one. An API key is taken as
-    /// it is: it is lasting itself.
+    /// Returns an access token for `audience`, which allows creating long-lived credentials, or `None` if the
+    /// sign-in is too old for that. An API key is returned unchanged, because it is itself long-lived.
     pub(crate) async fn credentials_token(&self, audience: &str) -> Result<Option<String>> {
         let token = self.access_token().await?;
         if self.environment.api_key.is_some() {
@@ -341,14 +348,14 @@ impl Context {
         }
     }
 
-    /// Aegis, as the signed-in user.
+    /// Returns an Aegis client for the signed-in user.
     pub(crate) async fn aegis(&self) -> Result<AegisClient> {
         self.aegis_with_token(&self.access_token().await?).await
     }
 
-    /// PlasmaVMC, as the signed-in user.
+    /// Returns a PlasmaVMC client for the signed-in user.
     pub(crate) async fn plasmavmc(&self) -> Result<PlasmaClient> {
-        // Reports an ended session here, with Aegis's own error.
+        // Fetch a token now, so that an expired session is reported with Aegis's own error.
         self.access_token().await?;
         let (urls, ca) = self.target(Service::PlasmaVmc).await?;
         let tls = plasmavmc_client::tls_from_ca(read_ca(&ca)?.as_bytes())?;
@@ -356,19 +363,19 @@ impl Context {
         Ok(self.keyed(client, |client, key| client.with_idempotency_key(key)))
     }
 
-    /// FlashDNS, as the signed-in user.
+    /// Returns a FlashDNS client for the signed-in user.
     pub(crate) async fn flashdns(&self) -> Result<DnsClient> {
         self.flashdns_with_token(&self.access_token().await?).await
     }
 
-    /// FlashDNS with this token.
+    /// Returns a FlashDNS client with this token.
     pub(crate) async fn flashdns_with_token(&self, token: &str) -> Result<DnsClient> {
         let (urls, ca) = self.target(Service::FlashDns).await?;
         let client = DnsClient::new(&urls, &ca, token)?;
         Ok(self.keyed(client, |client, key| client.with_idempotency_key(key)))
     }
 
-    /// FlareDB's gateway, as the signed-in user.
+    /// Returns a FlareDB gateway client for the signed-in user.
     pub(crate) async fn flaredb(&self) -> Result<GatewayClient> {
         let token = self.access_token().await?;
         let (urls, ca) = self.target(Service::FlareDb).await?;
@@ -376,32 +383,33 @@ impl Context {
         Ok(self.keyed(client, |client, key| client.with_idempotency_key(key)))
     }
 
-    /// The monitor, as the signed-in user.
+    /// Returns a monitor client for the signed-in user.
     pub(crate) async fn monitor(&self) -> Result<MonitorClient> {
         let token = self.access_token().await?;
         let (urls, ca) = self.target(Service::Monitor).await?;
         Ok(MonitorClient::new(&urls, &ca, &token)?)
     }
 
-    /// What each known API address says of its readiness. Needs no session.
+    /// Queries the readiness of each known API address. This needs no session.
     pub(crate) async fn readiness(&self) -> Result<Vec<EndpointFacts>> {
         let settings = self.settings()?;
         let endpoints = self.endpoints(&settings).await?;
         discovery::readiness(endpoints.api_urls(&settings), &endpoints.ca).await
     }
 
-    /// Whether the user chose the context.
+    /// Whether the user selected the context explicitly, by name or with `HEARTH_URL`.
     pub(crate) const fn is_named(&self) -> bool {
         self.name.is_some() || self.environment.url.is_some()
     }
 
-    /// Kindling, as the signed-in user.
+    /// Returns a Kindling client for the signed-in user.
     pub(crate) async fn kindling(&self) -> Result<KindlingClient> {
         let client = self.kindling_at(&self.target(Service::Kindling).await?.0).await?;
         Ok(self.keyed(client, |client, key| client.with_idempotency_key(key)))
     }
 
-    /// Kindling on one node. Without the idempotency key, because a rolling upgrade sends the same request to each node.
+    /// Returns a Kindling client for one node. It omits the idempotency key, because a rolling upgrade sends
+    /// the same request to each node.
     pub(crate) async fn kindling_at(&self, url: &str) -> Result<KindlingClient> {
         let token = self.access_token().await?;
         let (_, ca) = self.target(Service::Kindling).await?;
@@ -413,7 +421,7 @@ impl Context {
         self.sibling_file("audit")
     }
 
-    /// A file of this context, next to the context file.
+    /// Returns the path of one of this context's files, which are stored next to the context file.
     fn sibling_file(&self, kind: &str) -> Result<PathBuf> {
         let name = match &self.environment.url {
             Some(url) => url.clone(),
@@ -422,7 +430,7 @@ impl Context {
         Ok(self.file_of(&name, kind))
     }
 
-    /// The project named, or the context's.
+    /// Returns the given project, or else the context's default project.
     pub(crate) fn project(&self, named: Option<&Name>) -> Result<Name> {
         match named {
             Some(name) => Ok(name.clone()),
@@ -435,7 +443,7 @@ impl Context {
     }
 }
 
-/// Gives each request a token with life left.
+/// Provides a valid access token for each request.
 struct Tokens(Context);
 
 impl TokenProvider for Tokens {
@@ -444,6 +452,7 @@ impl TokenProvider for Tokens {
     }
 }
 
+/// Normalizes user input to an HTTPS base URL without a trailing slash.
 pub(crate) fn base_url(text: &str) -> Result<String> {
     let text = text.trim().trim_end_matches('/');
     let url = if text.contains("://") {

@@ -1,11 +1,15 @@
-//! `hearth`: the command line.
+//! The `hearth` command-line tool.
 //!
-//! What it is: a thin program over the typed clients, and the one that makes, starts and stops a
-//! cluster on this machine (`hearth cluster init`, `up`, `down`, `status`, `doctor`).
-//! Does not know: how any server works; it depends on clients and on pure input parsers only.
-//! Entry points: `cli::Cli` (what can be typed), `commands` (one file per subject).
-//! Invariants: data goes to standard output, everything else to standard error; a failure says what
-//! happened, why and what to do, and its kind is the exit code (`failure`).
+//! It is a thin layer over the typed API clients. It also creates, starts and stops a cluster on this machine
+//! (`hearth cluster init`, `up`, `down`, `status`, `doctor`).
+//!
+//! It does not know how any server works, and depends only on clients and pure input parsers.
+//!
+//! Entry points: `cli::Cli` (the command-line syntax) and `commands` (one file per subject).
+//!
+//! Invariants:
+//! - data goes to standard output, and everything else to standard error;
+//! - an error says what happened, why, and what to do, and its kind determines the exit code (`failure`).
 
 #![cfg_attr(
     not(target_os = "linux"),
@@ -16,7 +20,7 @@ use std::process::ExitCode;
 
 use clap::FromArgMatches;
 
-/// As `eprint!`, which would abort when standard error is a closed pipe.
+/// Like `eprint!`, but does not abort when standard error is a closed pipe.
 macro_rules! to_stderr {
     ($($argument:tt)*) => {
         drop(std::io::Write::write_fmt(&mut std::io::stderr(), format_args!($($argument)*)))
@@ -64,7 +68,7 @@ fn main() -> ExitCode {
             _ = tokio::signal::ctrl_c() => Err(failure::interrupted()),
         }
     });
-    // A read of the terminal may still hang in a helper thread; it does not hold the process.
+    // A helper thread may still be blocked reading the terminal, so shut down without waiting for it.
     runtime.shutdown_background();
     match outcome {
         Ok(()) => ExitCode::SUCCESS,

@@ -1,5 +1,5 @@
-//! The committed OpenAPI document is the one that the router serves. `UPDATE_EXPECT=1 cargo test -p kindling-server
-//! --test openapi` writes it anew.
+//! Checks that the committed OpenAPI document matches the router. Regenerate it with `UPDATE_EXPECT=1 cargo
+//! test -p kindling-server --test openapi`.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 

@@ -1,10 +1,10 @@
-//! The REST client of the monitor: the cluster's health, its logs, support bundles and notifications.
+//! REST client for the monitor: cluster health, logs, support bundles and notifications.
 //!
-//! What it does not know: how health is diagnosed, or where logs are kept.
+//! This crate does not know how health is diagnosed or where logs are stored.
 //!
 //! Entry points: [`MonitorClient`].
 //!
-//! Invariants: the wire types only gain fields.
+//! Invariants: fields may be added to the wire types, but are never removed.
 
 pub mod notifications;
 mod tolerance;
@@ -23,53 +23,44 @@ const MONITOR: Server = Server {
     name: "the monitor",
     hint: "`hearth doctor` on a node works without it",
 };
-/// The monitor waits for nodes that do not respond.
+/// The request timeout is long because the monitor waits for nodes that do not respond.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const BUNDLE_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// A client of one or more monitors.
+/// A client for one or more monitors.
 #[derive(Clone, Debug)]
 pub struct MonitorClient(RestClient);
 
 impl MonitorClient {
-    /// A client of these comma-separated base URLs, which trusts the CAs in the file `ca`.
+    /// Creates a client for the comma-separated base `urls` that trusts the CAs in the file `ca`.
     ///
     /// # Errors
-    /// When the CA file cannot be used.
+    /// Fails if the CA file cannot be used.
     pub fn new(urls: &str, ca: &Path, token: &str) -> Result<Self, RestError> {
         let rest = RestClient::new(MONITOR, urls, anonymous_client_config(ca)?, Some(token), TIMEOUT)?;
         Ok(Self(rest.with_tolerance(TOLERANCE)))
     }
 
-    /// The same client, whose changes carry this idempotency key.
+    /// Returns a copy of the client that sends this idempotency key with mutating requests.
     #[must_use]
     pub fn with_idempotency_key(&self, key: &str) -> Self {
         Self(self.0.with_idempotency_key(key))
     }
 
-    /// Checks the whole cluster.
-    ///
-    /// # Errors
-    /// [`RestError`].
+    /// Runs the health checks on the whole cluster.
     pub async fn health(&self) -> Result<HealthReport, RestError> {
         self.0
             .json(self.0.request(Method::GET, "/v1/monitoring/health"))
             .await
     }
 
-    /// The newest log lines that match.
-    ///
-    /// # Errors
-    /// [`RestError`].
+    /// Returns the newest log lines that match `query`.
     pub async fn logs(&self, query: &LogQuery) -> Result<LogPage, RestError> {
         let request = self.0.request(Method::GET, "/v1/monitoring/logs");
         self.0.json(request.query(query)).await
     }
 
-    /// A support bundle, as a `.tar.gz` file.
-    ///
-    /// # Errors
-    /// [`RestError`].
+    /// Downloads a support bundle as a `.tar.gz` file.
     pub async fn support_bundle(&self) -> Result<Vec<u8>, RestError> {
         let request = self.0.request(Method::GET, "/v1/monitoring/support-bundle");
         self.0.body(request.timeout(BUNDLE_TIMEOUT)).await

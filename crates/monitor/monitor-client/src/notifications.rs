@@ -18,21 +18,21 @@ const SILENCES: &str = "/v1/silences";
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum NotificationKind {
-    /// By SMTP.
+    /// Email, sent by SMTP.
     Mail,
-    /// By a POST request with Hearth's JSON.
+    /// A POST request with Hearth's JSON payload.
     #[default]
     Webhook,
-    /// Through an incoming webhook of Slack or a compatible service.
+    /// An incoming webhook of Slack or a compatible service.
     Slack,
-    /// On an ntfy topic.
+    /// A message on an ntfy topic.
     Ntfy,
-    /// By a GET request every minute, whose absence another system reports.
+    /// A GET request every minute. An external system raises an alert when the requests stop.
     Heartbeat,
 }
 
 impl NotificationKind {
-    /// The name in the API.
+    /// Returns the name used in the API.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -45,7 +45,7 @@ impl NotificationKind {
     }
 }
 
-/// Where HTTP requests go. The URL and the token are never returned.
+/// The HTTP endpoint of a target. The URL and the token are never returned.
 #[derive(Clone, Default, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
@@ -66,7 +66,7 @@ impl fmt::Debug for NotificationEndpoint {
     }
 }
 
-/// The settings of a target. In an update, absent fields stay.
+/// The settings of a target. An update leaves absent fields unchanged.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
@@ -79,11 +79,11 @@ pub struct NotificationSettings {
     pub to: Option<Vec<String>>,
     /// The lowest severity that is sent. Default: `warning`.
     pub min_severity: Option<Severity>,
-    /// Only these checks and events are sent. Empty: all.
+    /// The checks and events to send. If empty, all are sent.
     pub checks: Option<Vec<String>>,
-    /// These are not sent.
+    /// The checks and events not to send.
     pub exclude_checks: Option<Vec<String>>,
-    /// Default: true.
+    /// Whether the target receives notifications. Default: true.
     pub enabled: Option<bool>,
 }
 
@@ -92,12 +92,12 @@ pub struct NotificationSettings {
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct NotificationTargetCreate {
-    /// Its name.
+    /// The name of the target.
     #[schema(pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
     pub name: String,
-    /// How it is notified.
+    /// The delivery method.
     pub kind: NotificationKind,
-    /// Its settings.
+    /// The settings of the target.
     pub settings: NotificationSettings,
 }
 
@@ -105,9 +105,9 @@ pub struct NotificationTargetCreate {
 #[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct NotificationTarget {
-    /// Its name.
+    /// The name of the target.
     pub name: String,
-    /// How it is notified.
+    /// The delivery method.
     pub kind: NotificationKind,
     /// The recipients, or the URL's scheme, host and port.
     pub destination: String,
@@ -117,13 +117,13 @@ pub struct NotificationTarget {
     pub to: Vec<String>,
     /// The lowest severity that is sent. Null for a heartbeat.
     pub min_severity: Option<Severity>,
-    /// Only these checks and events are sent. Empty: all.
+    /// The checks and events to send. If empty, all are sent.
     pub checks: Vec<String>,
-    /// These are not sent.
+    /// The checks and events not to send.
     pub exclude_checks: Vec<String>,
-    /// Whether anything is sent.
+    /// Whether the target receives notifications.
     pub enabled: bool,
-    /// The last successful delivery, in milliseconds since 1970.
+    /// Time of the last successful delivery, in milliseconds since 1970.
     pub delivered_ms: Option<u64>,
     /// Why the last delivery failed.
     pub error: Option<String>,
@@ -133,62 +133,62 @@ pub struct NotificationTarget {
 #[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct NotificationTargetPage {
-    /// Sorted by name.
+    /// The targets, sorted by name.
     pub targets: Vec<NotificationTarget>,
     /// Token of the next page. Absent on the last one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next_page_token: Option<String>,
 }
 
-/// A new silence. It matches the alerts that have all of the given check, node and project.
+/// A new silence. An alert is silenced if it matches each of `check`, `node` and `project` that is set.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct SilenceCreate {
-    /// How long it lasts.
+    /// Duration of the silence, in seconds.
     #[schema(minimum = 1, maximum = 31536000)]
     pub duration_s: u64,
-    /// A check or event.
+    /// The check or event to match.
     pub check: Option<String>,
-    /// A node.
+    /// The node to match.
     pub node: Option<String>,
-    /// A project.
+    /// The project to match.
     pub project: Option<String>,
-    /// The reason.
+    /// The reason for the silence.
     #[schema(max_length = 200)]
     pub comment: Option<String>,
 }
 
-/// An update of a silence. Absent fields stay.
+/// An update of a silence. Absent fields are left unchanged.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct SilenceUpdate {
-    /// How long it lasts from now.
+    /// New duration of the silence, in seconds from now.
     #[schema(minimum = 1, maximum = 31536000)]
     pub duration_s: Option<u64>,
-    /// The reason.
+    /// The reason for the silence.
     #[schema(max_length = 200)]
     pub comment: Option<String>,
 }
 
-/// A time during which matching alerts are not sent.
+/// A period during which matching alerts are not sent.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct Silence {
-    /// Its ID.
+    /// The ID of the silence.
     pub id: String,
-    /// The check or event. Null: any.
+    /// The check or event to match. Null matches any.
     pub check: Option<String>,
-    /// The node. Null: any.
+    /// The node to match. Null matches any.
     pub node: Option<String>,
-    /// The project. Null: any.
+    /// The project to match. Null matches any.
     pub project: Option<String>,
-    /// The reason.
+    /// The reason for the silence.
     pub comment: String,
-    /// Who created it.
+    /// Who created the silence.
     pub created_by: String,
-    /// Its end, in milliseconds since 1970.
+    /// When the silence ends, in milliseconds since 1970.
     pub ends_ms: u64,
 }
 
@@ -196,7 +196,7 @@ pub struct Silence {
 #[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct SilencePage {
-    /// Oldest first.
+    /// The silences, oldest first.
     pub silences: Vec<Silence>,
     /// Token of the next page. Absent on the last one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -205,17 +205,11 @@ pub struct SilencePage {
 
 impl MonitorClient {
     /// Lists all targets.
-    ///
-    /// # Errors
-    /// [`RestError`].
     pub async fn targets(&self) -> Result<NotificationTargetPage, RestError> {
         self.0.json(self.0.request(Method::GET, TARGETS)).await
     }
 
     /// Gets a target.
-    ///
-    /// # Errors
-    /// [`RestError`].
     pub async fn target(&self, name: &Name) -> Result<NotificationTarget, RestError> {
         self.0
             .json(self.0.request(Method::GET, &format!("{TARGETS}/{name}")))
@@ -223,9 +217,6 @@ impl MonitorClient {
     }
 
     /// Creates a target.
-    ///
-    /// # Errors
-    /// [`RestError`].
     pub async fn create_target(
         &self,
         new: &NotificationTargetCreate,
@@ -234,9 +225,6 @@ impl MonitorClient {
     }
 
     /// Updates a target.
-    ///
-    /// # Errors
-    /// [`RestError`].
     pub async fn update_target(
         &self,
         name: &Name,
@@ -252,9 +240,6 @@ impl MonitorClient {
     }
 
     /// Deletes a target.
-    ///
-    /// # Errors
-    /// [`RestError`].
     pub async fn delete_target(&self, name: &Name) -> Result<(), RestError> {
         self.0
             .body(self.0.request(Method::DELETE, &format!("{TARGETS}/{name}")))
@@ -263,9 +248,6 @@ impl MonitorClient {
     }
 
     /// Sends a test notification.
-    ///
-    /// # Errors
-    /// [`RestError`].
     pub async fn test_target(&self, name: &Name) -> Result<(), RestError> {
         self.0
             .body(self.0.request(Method::POST, &format!("{TARGETS}/{name}/test")))
@@ -274,17 +256,11 @@ impl MonitorClient {
     }
 
     /// Lists all silences that have not ended.
-    ///
-    /// # Errors
-    /// [`RestError`].
     pub async fn silences(&self) -> Result<SilencePage, RestError> {
         self.0.json(self.0.request(Method::GET, SILENCES)).await
     }
 
     /// Gets a silence.
-    ///
-    /// # Errors
-    /// [`RestError`].
     pub async fn silence(&self, id: &str) -> Result<Silence, RestError> {
         self.0
             .json(
@@ -295,9 +271,6 @@ impl MonitorClient {
     }
 
     /// Creates a silence.
-    ///
-    /// # Errors
-    /// [`RestError`].
     pub async fn create_silence(&self, new: &SilenceCreate) -> Result<Silence, RestError> {
         self.0
             .json(self.0.request(Method::POST, SILENCES).json(new))
@@ -305,9 +278,6 @@ impl MonitorClient {
     }
 
     /// Updates a silence.
-    ///
-    /// # Errors
-    /// [`RestError`].
     pub async fn update_silence(&self, id: &str, update: &SilenceUpdate) -> Result<Silence, RestError> {
         self.0
             .json(
@@ -319,9 +289,6 @@ impl MonitorClient {
     }
 
     /// Ends a silence.
-    ///
-    /// # Errors
-    /// [`RestError`].
     pub async fn delete_silence(&self, id: &str) -> Result<(), RestError> {
         self.0
             .body(

@@ -1,8 +1,8 @@
-//! How this client treats the responses of later releases.
+//! How this client handles responses from newer releases.
 
 use hearth_service::rest::tolerance::{Tolerance, WriteBack};
 
-/// Public for the test that compares it with the OpenAPI document.
+/// Public only for the test that compares this value with the OpenAPI document.
 #[doc(hidden)]
 pub const TOLERANCE: Tolerance = Tolerance {
     stand_ins: &["unknown"],

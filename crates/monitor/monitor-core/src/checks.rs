@@ -1,18 +1,19 @@
-//! The table of checks. `docs/guides/health.md` describes each; their names are part of the API.
+//! The table of health checks. Their names are part of the API, and `docs/guides/health.md` describes each
+//! check.
 
 use crate::{Finding, Severity};
 
 /// A kind of finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Check {
-    /// Its stable name.
+    /// The stable name used in the API.
     pub name: &'static str,
-    /// The severity of its findings.
+    /// The severity of this check's findings.
     pub severity: Severity,
 }
 
 impl Check {
-    /// A finding on `node`, or on the whole cluster if that is empty.
+    /// Creates a finding for `node`, or for the whole cluster if `node` is empty.
     #[must_use]
     pub fn finding(self, node: &str, cause: impl Into<String>, fix: impl Into<String>) -> Finding {
         Finding {
@@ -26,7 +27,7 @@ impl Check {
     }
 }
 
-// A macro, so that no check can be missing from the list.
+// The macro defines both the constants and `CHECKS`, so that no check can be missing from the list.
 macro_rules! checks {
     ($($constant:ident $name:literal $severity:ident;)*) => {
         $(pub(crate) const $constant: Check = Check { name: $name, severity: Severity::$severity };)*

@@ -8,7 +8,7 @@ use crate::{CHECKS, HealthReport, NodeState};
 /// The labels and the value of a sample.
 pub type Sample<'a, V> = (Vec<(&'static str, &'a str)>, V);
 
-/// A scrape's response, to which metrics can be added.
+/// Builds the response to a metrics scrape.
 #[derive(Debug, Default)]
 pub struct Exposition(String);
 
@@ -19,7 +19,7 @@ impl Exposition {
         Self(text.strip_suffix("# EOF\n").unwrap_or(text).to_owned())
     }
 
-    /// Adds a gauge, unless the text has it already.
+    /// Adds a gauge, unless the text already has a metric family with this name.
     pub fn gauge<'a, V: Display>(
         &mut self,
         name: &str,
@@ -52,13 +52,15 @@ impl Exposition {
         self.gauge(name, help, [(vec![], value)]);
     }
 
-    /// Adds the counter `NAME_total`, unless the text has it already.
+    /// Adds the counter `NAME_total`, unless the text already has a metric family with this name.
     pub fn counter(&mut self, name: &str, help: &str, value: impl Display) {
         if self.describe(name, "counter", help) {
             let _ = writeln!(self.0, "{name}_total {value}");
         }
     }
 
+    /// Writes the `HELP` and `TYPE` lines of a metric family. Returns false, and writes nothing, if the
+    /// family already exists.
     fn describe(&mut self, name: &str, kind: &str, help: &str) -> bool {
         let has = |suffix| self.0.contains(&format!("# TYPE {name}{suffix} "));
         let is_new = !has("") && !has("_total");
@@ -68,14 +70,14 @@ impl Exposition {
         is_new
     }
 
-    /// The complete OpenMetrics text.
+    /// Returns the complete OpenMetrics text.
     #[must_use]
     pub fn finish(self) -> String {
         self.0 + "# EOF\n"
     }
 }
 
-/// The findings, and the measurements behind them.
+/// Renders the cluster's findings, and the measurements that they are based on, as metrics.
 #[must_use]
 pub fn of_cluster(facts: &ClusterFacts, report: &HealthReport) -> String {
     let mut text = Exposition::default();
@@ -87,7 +89,7 @@ pub fn of_cluster(facts: &ClusterFacts, report: &HealthReport) -> String {
                 .iter()
                 .filter(|finding| finding.check == check.name)
         };
-        // A check without findings has one sample of 0, so that its series exists.
+        // Every check has a sample with an empty node label, so that its series exists even without findings.
         let mut nodes: Vec<&str> = of_check()
             .map(|finding| finding.node.as_str())
             .chain([""])
@@ -133,10 +135,13 @@ pub fn of_cluster(facts: &ClusterFacts, report: &HealthReport) -> String {
             .certificates
             .iter()
             .filter(|certificate| certificate.error.is_none());
-        readable.map(|one| {
+        readable.map(|certificate| {
             (
-                vec![("node", machine.name.as_str()), ("name", one.name.as_str())],
-                one.not_after_s,
+                vec![
+                    ("node", machine.name.as_str()),
+                    ("name", certificate.name.as_str()),
+                ],
+                certificate.not_after_s,
             )
         })
     });

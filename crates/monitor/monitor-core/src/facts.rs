@@ -1,4 +1,5 @@
-//! What was observed, without judgement. Nodes exchange [`NodeFacts`] as JSON, so fields are only ever added.
+//! Raw observations of the cluster, before any diagnosis. Nodes exchange [`NodeFacts`] as JSON, so fields may
+//! be added but never removed.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,43 +8,38 @@ use crate::ProcessHealth;
 /// The cluster as one node sees it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct ClusterFacts {
-    /// The node that gathered them.
+    /// The node that gathered the facts.
     pub observer: String,
-    /// Its clock, in milliseconds since 1970.
+    /// The observer's clock, in milliseconds since 1970.
     pub now_ms: u64,
-    /// Whether only the observer was asked. Nothing is then concluded from what is absent.
+    /// Whether only the observer was queried. If so, no conclusions are drawn from missing facts.
     pub local_only: bool,
     /// All machines, including the observer.
     pub machines: Vec<Machine>,
 }
 
-/// A machine of the cluster.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Machine {
-    /// Node name.
     pub name: String,
     /// IP address; empty in a single-machine cluster.
     pub address: String,
-    /// Its role sets.
     pub roles: Vec<String>,
-    /// The result of asking it.
     pub contact: Contact,
 }
 
-/// The result of asking a machine for its facts.
+/// The result of requesting a machine's facts.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Contact {
-    /// It responded.
     Reported {
-        /// What it reported.
         facts: Box<NodeFacts>,
-        /// How far its clock is certainly ahead of the observer's.
+        /// A conservative estimate of how far the machine's clock is ahead of the observer's. See
+        /// [`clock_offset_ms()`].
         clock_offset_ms: i64,
     },
-    /// Its services listen, but its monitor does not respond, for this reason.
+    /// The machine's services are listening, but its monitor does not respond. Holds the error.
     Unmonitored(String),
-    /// It does not respond, for this reason.
+    /// The machine does not respond at all. Holds the error.
     Unreachable(String),
 }
 
@@ -51,57 +47,56 @@ pub enum Contact {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StrandedProject {
-    /// Its ID.
     pub id: String,
-    /// The name that it had.
+    /// The project's name before the deletion.
     pub name: String,
-    /// What it owns, in words.
+    /// A human-readable summary of the remaining resources.
     pub resources: String,
 }
 
-/// What a machine observes of itself.
+/// The facts that a machine reports about itself.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeFacts {
-    /// Its clock when it began to gather them, in milliseconds since 1970.
+    /// The node's clock when gathering started, in milliseconds since 1970.
     pub started_ms: u64,
-    /// Its clock when it had finished.
+    /// The node's clock when gathering finished.
     pub finished_ms: u64,
     /// Whether no interface has the node's address.
     pub address_missing: bool,
-    /// Whether its cluster is a restore drill.
+    /// Whether the cluster is a restore drill.
     pub drill: bool,
-    /// Why the node spec or a configuration file cannot be used.
+    /// Errors in the node spec and the configuration files.
     pub config_errors: Vec<String>,
-    /// The stores and keys that it once had.
+    /// Stores and keys that the node once had and that are now missing.
     pub missing_data: Vec<MissingData>,
     /// The deleted projects that still own resources.
     pub stranded: Vec<StrandedProject>,
-    /// Its processes, in start order.
+    /// The node's processes, in start order.
     pub processes: Vec<ProcessFacts>,
-    /// Its certificates.
     pub certificates: Vec<CertificateFacts>,
-    /// The file systems with its data.
+    /// The file systems that hold the node's data.
     pub disks: Vec<DiskFacts>,
-    /// Its software RAID arrays that lack a disk.
+    /// Software RAID arrays that lack a disk.
     pub degraded_arrays: Vec<DegradedArray>,
     /// Absent on a node without a Chainfire member.
     pub chainfire: Option<ChainfireFacts>,
-    /// Absent unless its placement driver is the leader.
+    /// Absent unless this node's placement driver is the leader.
     pub flaredb: Option<FlareDbFacts>,
-    /// Absent unless its PlasmaVMC server responded.
+    /// Absent unless this node's PlasmaVMC server responded.
     pub compute: Option<ComputeFacts>,
-    /// Absent unless its Aegis responded.
+    /// Absent unless this node's Aegis responded.
     pub keys: Option<KeyFacts>,
-    /// Absent unless its Aegis responded and knows feature levels.
+    /// Absent unless this node's Aegis responded and supports feature levels.
     pub feature_level: Option<FeatureLevelFacts>,
-    /// Absent unless its FlashDNS responded.
+    /// Absent unless this node's FlashDNS responded.
     pub dns: Option<DnsFacts>,
-    /// The LDAP directories that its Aegis cannot use, each with the reason. Absent unless Aegis responded.
+    /// The LDAP directories that this node's Aegis cannot use, each with the reason. Absent unless Aegis
+    /// responded.
     pub failing_directories: Option<Vec<(String, String)>>,
     /// The notification targets whose last delivery failed, each with the reason.
     pub failing_targets: Vec<(String, String)>,
-    /// The disks of its Chainfire members and FlareDB stores.
+    /// Disk sync latencies of the node's Chainfire members and FlareDB stores.
     pub sync_latencies: Vec<SyncLatency>,
     /// The agents that responded.
     pub agents: Vec<AgentFacts>,
@@ -129,29 +124,26 @@ pub struct KeyFacts {
 pub struct FeatureLevelFacts {
     /// The cluster's feature level.
     pub level: u32,
-    /// The level of that Aegis's build.
+    /// The feature level of the reporting Aegis's build.
     pub newest: u32,
-    /// The processes whose builds have a lower level than that.
+    /// The processes whose builds have a feature level below `newest`.
     pub outdated: Vec<String>,
 }
 
-/// One process.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ProcessFacts {
-    /// Its role.
     pub role: String,
-    /// Its state.
     pub health: ProcessHealth,
-    /// If it does not run: the error that ends its log.
+    /// The error at the end of the process's log, if the process is not running.
     pub last_error: Option<String>,
-    /// If it does not run: one of its ports on which something else listens.
+    /// One of the process's ports that another program listens on, if the process is not running.
     pub taken_port: Option<u16>,
-    /// Of an API proxy that is not ready: its header `Hearth-Waiting-For`.
+    /// The `Hearth-Waiting-For` header of an API proxy that is not ready.
     pub waiting_for: Option<String>,
 }
 
-/// Who issues a certificate.
+/// What a certificate is used for, which also determines its issuer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CertificateKind {
@@ -165,45 +157,40 @@ pub enum CertificateKind {
     Process,
 }
 
-/// One certificate.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CertificateFacts {
-    /// The process, `ca` or `public`.
+    /// The name of the process, or `ca` or `public`.
     pub name: String,
-    /// Who issues it.
     pub kind: CertificateKind,
-    /// Start of its validity, in seconds since 1970.
+    /// Start of the validity period, in seconds since 1970.
     pub not_before_s: u64,
-    /// End of its validity.
+    /// End of the validity period.
     pub not_after_s: u64,
-    /// Why it cannot be read.
+    /// Why the certificate cannot be read.
     pub error: Option<String>,
 }
 
-/// One file system.
+/// Space and inode usage of a file system.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DiskFacts {
-    /// A directory of Hearth's on it.
+    /// A Hearth directory on this file system.
     pub path: String,
-    /// Its size.
     pub size_bytes: u64,
-    /// Its free space.
     pub available_bytes: u64,
-    /// Whether it has no inode left.
     pub out_of_inodes: bool,
 }
 
-/// A store or a key that is gone from a node.
+/// A store or a key that is missing from a node.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MissingData {
-    /// The process that waits for it; empty for a key.
+    /// The process that cannot start without the store. Empty for a key.
     pub process: String,
-    /// What is gone.
+    /// What is missing.
     pub cause: String,
-    /// What to do.
+    /// How to recover.
     pub fix: String,
 }
 
@@ -211,9 +198,9 @@ pub struct MissingData {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DegradedArray {
-    /// Its device, such as `/dev/md0`.
+    /// The array's device, such as `/dev/md0`.
     pub device: String,
-    /// How many of its disks are absent, have failed or are being rebuilt.
+    /// Number of member disks that are absent, have failed or are being rebuilt.
     pub missing_disks: u32,
     /// Whether a replacement is being rebuilt.
     pub rebuilding: bool,
@@ -225,21 +212,19 @@ pub struct DegradedArray {
 pub struct ChainfireFacts {
     /// Whether a majority confirmed a read.
     pub quorum: bool,
-    /// The members that Chainfire lists; without a quorum, this node's.
+    /// The members that Chainfire lists. Without a quorum, only this node's members.
     pub members: Vec<MemberFacts>,
 }
 
-/// One Chainfire member.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MemberFacts {
-    /// Its name, which is also that of its process.
+    /// The member's name, which is also the name of its process.
     pub name: String,
-    /// Whether it responded.
     pub responding: bool,
-    /// Whether it has no vote.
+    /// Whether the member is a non-voting learner.
     pub learner: bool,
-    /// Its alarms and other errors.
+    /// The member's alarms and other errors.
     pub errors: Vec<String>,
     /// The bytes that count against the quota.
     pub used_bytes: u64,
@@ -251,19 +236,18 @@ pub struct MemberFacts {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct FlareDbFacts {
-    /// Number of regions.
     pub regions: u64,
-    /// Those that no live store leads.
+    /// Number of regions that no live store leads.
     pub leaderless_regions: u64,
-    /// Those with too few voting replicas.
+    /// Number of regions with too few voting replicas.
     pub under_replicated_regions: u64,
     /// The stores that have sent no recent heartbeat.
     pub down_stores: Vec<String>,
-    /// Databases that are newer than a restored backup.
+    /// Number of databases that are newer than a restored backup.
     pub orphans: u64,
 }
 
-/// What a PlasmaVMC server knows.
+/// The report of a PlasmaVMC server.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ComputeFacts {
@@ -283,31 +267,31 @@ pub struct ComputeFacts {
     pub waiting_vms: Vec<FailedVm>,
     /// The VMs whose replica is overdue.
     pub lagging_replicas: Vec<FailedVm>,
-    /// The trash items that HA restarts have left, named after their VMs.
+    /// Disks that HA restarts have moved to the trash, named after their VMs.
     pub superseded_disks: Vec<VolumeFacts>,
     /// The enabled backup schedules.
     pub backups: Vec<BackupFacts>,
-    /// Without a schedule of the cluster: for how long a VM or volume has existed without a cluster backup.
+    /// How long a VM or volume has existed without a cluster backup. Set only if cluster backups are not
+    /// scheduled.
     pub unprotected_ms: Option<u64>,
     /// The latest failed job of each project and kind.
     pub failed_jobs: Vec<FailedJob>,
     /// The latest HA restart of each VM.
     pub ha_restarts: Vec<HaRestart>,
-    /// The backup targets, as this server finds them.
+    /// The state of each backup target, as seen from this server.
     pub backup_targets: Vec<BackupTargetFacts>,
-    /// VMs and volumes that are newer than a restored backup.
+    /// Number of VMs and volumes that are newer than a restored backup.
     pub orphans: u64,
 }
 
-/// A volume or disk.
+/// A volume or a VM's disk.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct VolumeFacts {
-    /// Its ID.
     pub id: String,
     /// `PROJECT/NAME`.
     pub name: String,
-    /// The node that stores it. Absent for a shared volume.
+    /// The node that stores the volume. Absent for a shared volume.
     pub node: Option<String>,
 }
 
@@ -317,37 +301,35 @@ pub struct VolumeFacts {
 pub struct FailedVm {
     /// `PROJECT/NAME`.
     pub name: String,
-    /// Its node.
     pub node: String,
-    /// What its agent reported.
+    /// A description of the problem.
     pub reason: String,
 }
 
-/// How long a store's disk takes for a sync.
+/// The sync latency of a store's disk.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SyncLatency {
     /// The store's role.
     pub role: String,
-    /// Its process.
     pub process: String,
-    /// Its directory, and the device if that is known.
+    /// The store's directory, and its device if known.
     pub disk: String,
     /// The median of the latest syncs.
     pub latency_ms: u64,
 }
 
-/// What a FlashDNS server knows.
+/// The report of a FlashDNS server.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DnsFacts {
     /// The secondary zones without data.
     pub unserved: Vec<ZoneProblem>,
-    /// Those with data that cannot be refreshed.
+    /// The secondary zones that have data but cannot be refreshed.
     pub stale: Vec<ZoneProblem>,
     /// One entry for each secondary that rejects a zone's NOTIFY.
     pub rejected_notifies: Vec<ZoneProblem>,
-    /// The zones with a KSK that waits for its DS; the detail is its tag.
+    /// The zones with a KSK whose DS record is not yet in the parent zone. `detail` holds the key tag.
     pub awaiting_ds: Vec<ZoneProblem>,
 }
 
@@ -355,11 +337,9 @@ pub struct DnsFacts {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ZoneProblem {
-    /// Its name.
     pub zone: String,
-    /// Its project; empty for a zone of the cluster.
+    /// Empty for a cluster-level zone.
     pub project: String,
-    /// What is wrong.
     pub detail: String,
 }
 
@@ -367,17 +347,16 @@ pub struct ZoneProblem {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct FailedJob {
-    /// When, in milliseconds since 1970.
+    /// When the job failed, in milliseconds since 1970.
     pub at_ms: u64,
-    /// Its project; empty for a job of the cluster.
+    /// Empty for a cluster-level job.
     pub project: String,
-    /// Such as `restore`.
+    /// The kind of job, such as `restore`.
     pub kind: String,
-    /// The ID of its operation.
+    /// The operation ID.
     pub operation: String,
-    /// The name of what it worked on.
+    /// The name of the resource that the job worked on.
     pub subject: String,
-    /// Why it failed.
     pub error: String,
 }
 
@@ -385,91 +364,84 @@ pub struct FailedJob {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PoolFacts {
-    /// Its name.
     pub name: String,
-    /// The size of its file system.
+    /// The size of the pool's file system.
     pub total_bytes: u64,
-    /// What is free of it.
     pub free_bytes: u64,
-    /// Why it cannot be used; empty if it can.
+    /// Why the pool cannot be used. Empty if it is usable.
     pub error: String,
 }
 
-/// A VM that was taken from a lost node.
+/// The restart of an HA VM on another node after its node was lost.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HaRestart {
-    /// When, in milliseconds since 1970.
+    /// Time of the restart, in milliseconds since 1970.
     pub at_ms: u64,
-    /// Its project.
     pub project: String,
-    /// Its name.
     pub vm: String,
     /// The lost node.
     pub from: String,
-    /// Its new node.
+    /// The VM's new node.
     pub to: String,
-    /// The age of the replica that it was started from.
+    /// The age of the replica that the VM was started from, if any.
     pub replica_age_s: Option<u64>,
-    /// Whether a user has stopped or deleted it since.
+    /// Whether a user has since stopped or deleted the VM.
     pub stopped: bool,
-    /// Whether it runs now.
+    /// Whether the VM is running now.
     pub running: bool,
 }
 
-/// A backup target.
+/// The state of a backup target.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BackupTargetFacts {
-    /// Its name.
     pub name: String,
-    /// What was found instead of its repository.
+    /// Set if the repository is missing. Describes what was found in its place.
     pub missing: Option<String>,
-    /// Why its location cannot be read.
+    /// Why the target's location cannot be read.
     pub unreachable: Option<String>,
-    /// Why its directory would lose its backups.
+    /// Why the target's directory is not durable storage.
     pub volatility: Option<String>,
 }
 
-/// A backup schedule.
+/// The state of a backup schedule.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BackupFacts {
     /// `PROJECT/NAME`; empty for the schedule of cluster backups.
     pub name: String,
-    /// When the oldest run that has not ended was due, in milliseconds since 1970.
+    /// When the oldest unfinished run was due, in milliseconds since 1970.
     pub due_ms: Option<u64>,
-    /// If that run is under way: when the next one is due.
+    /// When the next run is due. Used only while a run is in progress.
     pub following_ms: Option<u64>,
-    /// How late a run may be, if not by the default.
+    /// How late a run may be. `None` selects the default.
     pub grace_ms: Option<u64>,
-    /// Whether a run is under way.
+    /// Whether a run is in progress.
     pub running: bool,
     /// Why the last run failed.
     pub error: Option<String>,
 }
 
-/// What an agent knows.
+/// The report of a node agent.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AgentFacts {
-    /// Its node.
     pub node: String,
-    /// The IDs of the volumes whose file it finds.
+    /// The IDs of the volumes whose file the agent can find.
     pub volumes: Vec<String>,
     /// Whether the shared directory is mounted.
     pub shared_mounted: bool,
     /// The IDs of the volumes that have an RBD image, if Ceph has responded.
     pub rbd_volumes: Option<Vec<String>>,
-    /// Why the shared directory would lose its volumes.
+    /// Why the shared directory is not durable storage.
     pub shared_volatility: Option<String>,
     /// Why the layers of deleted snapshots cannot be merged, for each disk.
     pub blocked_merges: Vec<String>,
-    /// Its named storage pools.
     pub pools: Vec<PoolFacts>,
-    /// What on the host is in the way of guests' traffic.
+    /// Host network problems that affect guest traffic.
     pub network: Vec<NetworkProblem>,
-    /// Which other nodes it reaches in each network of its guests.
+    /// Which other nodes the agent reaches in each guest network.
     pub network_probes: Vec<NetworkProbe>,
 }
 
@@ -479,27 +451,27 @@ pub struct AgentFacts {
 pub struct NetworkProbe {
     /// The network's number.
     pub network: u16,
-    /// The network, for people.
+    /// The network's display name.
     pub name: String,
     /// The MAC address with which the node replies.
     pub mac: String,
-    /// Those of the nodes that have replied.
+    /// The MAC addresses of the other nodes that replied.
     pub heard: Vec<String>,
-    /// The same of its previous probe, if the node was in the network then.
+    /// The replies to the previous probe, if the node was in the network at that time.
     pub heard_before: Option<Vec<String>>,
 }
 
-/// A problem of the host's network.
+/// A problem with the host's network.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NetworkProblem {
-    /// The project that has caused it, if any.
+    /// The project that caused the problem, if any.
     pub project: String,
-    /// The name of a check.
+    /// The name of the check that the problem belongs to.
     pub check: String,
     /// What is wrong.
     pub cause: String,
-    /// What to do.
+    /// How to fix the problem.
     pub fix: String,
 }
 
@@ -507,20 +479,17 @@ pub struct NetworkProblem {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct GuardFacts {
-    /// Its node.
     pub node: String,
-    /// Whether it holds its lease.
     pub lease_held: bool,
     /// Whether the node was fenced.
     pub fenced: bool,
-    /// Why it has no lease.
+    /// Why the fencing agent has no lease.
     pub reason: String,
 }
 
-/// What an API address tells a client that cannot authenticate.
+/// What an unauthenticated client can learn from an API address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EndpointFacts {
-    /// The address.
     pub url: String,
     /// The response to `/readyz`, or why there was none.
     pub readiness: Result<Readiness, String>,
@@ -529,28 +498,29 @@ pub struct EndpointFacts {
 /// An API proxy's response to `/readyz`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Readiness {
-    /// False if its status is 503.
+    /// False if the status was 503.
     pub ready: bool,
-    /// Its header `Hearth-Waiting-For`.
+    /// The `Hearth-Waiting-For` header.
     pub waiting_for: Option<String>,
-    /// Its body.
+    /// The response body.
     pub text: String,
 }
 
 impl Readiness {
-    /// Whether the proxy waits for a service of this name, or for `quorum`.
+    /// Whether the proxy is waiting for `what`, which is a service name or `quorum`.
     #[must_use]
     pub fn waits_for(&self, what: &str) -> bool {
         match &self.waiting_for {
             Some(list) => list.split(',').any(|name| name == what),
-            // Proxies up to release 42771329 name them only in the text, and its monitors pass on only that.
+            // Proxies up to release 42771329 name their dependencies only in the body, and that release's
+            // monitors forward only the body.
             None => self.text.contains(what),
         }
     }
 }
 
 impl Machine {
-    /// What it reported.
+    /// Returns the machine's facts if it responded.
     #[must_use]
     pub fn facts(&self) -> Option<&NodeFacts> {
         match &self.contact {
@@ -567,7 +537,7 @@ impl ClusterFacts {
         machines.filter_map(|machine| Some((machine, machine.facts()?)))
     }
 
-    /// Whether the observer cannot reach the others for a reason of its own.
+    /// Whether a local problem prevents the observer from reaching the other machines.
     pub(crate) fn observer_is_isolated(&self) -> bool {
         let own = self.reported().find(|(machine, _)| machine.name == self.observer);
         own.is_some_and(|(_, facts)| facts.is_isolated())
@@ -583,7 +553,8 @@ impl NodeFacts {
         !self.processes.is_empty() && self.processes.iter().all(|process| process.health.pid.is_none())
     }
 
-    /// Without its address or a valid certificate for its monitor, a node reaches nothing.
+    /// Whether the node is unable to reach others, because it lacks its address, or a valid CA or monitor
+    /// certificate.
     pub(crate) fn is_isolated(&self) -> bool {
         let is_needed = |certificate: &&CertificateFacts| {
             certificate.kind == CertificateKind::Ca || certificate.name.ends_with("monitor")
@@ -604,8 +575,11 @@ impl CertificateFacts {
     }
 }
 
-/// How far a remote clock is certainly ahead. The remote interval lies within the local one, which bounds the offset from
-/// both sides; the bound nearer to zero is returned, so a slow response is never mistaken for a skew.
+/// Estimates how far a remote clock is ahead of the local one.
+///
+/// `local` holds the start and end of a request, and `remote` the start and end of its handling. The remote
+/// interval lies within the local one, which gives the offset a lower and an upper bound. The result is the
+/// value in that range closest to zero, so a slow response is never mistaken for clock skew.
 #[must_use]
 pub fn clock_offset_ms(local: (u64, u64), remote: (u64, u64)) -> i64 {
     let difference = |remote: u64, local: u64| remote.cast_signed().saturating_sub(local.cast_signed());

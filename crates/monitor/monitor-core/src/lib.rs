@@ -1,6 +1,7 @@
-//! The diagnosis of a cluster: facts in, findings with their cause and fix out. Also the text formats of monitoring.
+//! Diagnoses a cluster: turns gathered facts into findings, each with a cause and a fix. Also holds the text
+//! formats for metrics and logs.
 //!
-//! What it does not know: how facts are gathered (`monitor-probe`), or who may see them (`monitor-server`).
+//! This crate does not know how facts are gathered (`monitor-probe`) or who may see them (`monitor-server`).
 //!
 //! Entry points: [`facts::ClusterFacts`], [`diagnose`], [`diagnose_endpoints`], [`HealthReport`], [`CHECKS`],
 //! [`LivenessReport`], [`alerts`], [`exposition`], [`logs`], [`redact`].
@@ -8,7 +9,7 @@
 //! Invariants:
 //! - every finding belongs to a row of [`CHECKS`], and a healthy cluster has none;
 //! - a cause is reported instead of its consequences;
-//! - facts from an older or newer node parse: every field has a default.
+//! - facts from an older or newer node can be parsed, because every field has a default.
 
 pub mod alerts;
 mod checks;

@@ -1,4 +1,4 @@
-//! The result of a liveness check, which only asks every machine and process for a response.
+//! The result of a liveness check, which tests only that every machine and process responds.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -30,7 +30,7 @@ impl FromIterator<Unresponsive> for LivenessReport {
 }
 
 impl Unresponsive {
-    /// One process of a node, or the whole machine.
+    /// Creates an entry for one process of a node, or for the whole machine if `process` is `None`.
     #[must_use]
     pub fn new(node: &str, process: Option<&str>) -> Self {
         Self {

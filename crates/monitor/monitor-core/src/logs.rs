@@ -1,17 +1,17 @@
-//! Selecting lines of logs.
+//! Log queries, and the selection of the lines that match them.
 
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-/// Lines that a query returns by default.
+/// Default number of lines that a query returns.
 pub const DEFAULT_LINES: u32 = 100;
-/// The most lines of one query.
+/// Maximum number of lines that a query returns.
 pub const MAX_LINES: u32 = 10_000;
 /// The end of the year 9999, in milliseconds since 1970.
 pub const MAX_SINCE_MS: u64 = 253_402_300_799_999;
-/// Longer lines are cut.
+/// Longer lines are truncated.
 const MAX_LINE_BYTES: usize = 4096;
-/// The shape of the time that begins a line; `0` stands for a digit.
+/// The format of the timestamp at the start of a line. `0` stands for any digit.
 const TIME: &[u8] = b"0000-00-00T00:00:00.000000Z";
 
 /// Which lines to return.
@@ -42,21 +42,22 @@ pub struct LogQuery {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct LogEntry {
-    /// When it was written (RFC 3339, UTC). A line without a time has that of the line before, or none.
+    /// When the line was written (RFC 3339, UTC). A line without a timestamp has that of the previous line,
+    /// or an empty string.
     pub time: String,
-    /// The node.
+    /// The node that wrote the line.
     pub node: String,
-    /// The process.
+    /// The process that wrote the line.
     pub process: String,
-    /// The line without its time, cut at 4 KiB.
+    /// The line without its timestamp, truncated to 4 KiB.
     pub message: String,
 }
 
-/// Lines of logs.
+/// A page of log lines.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct LogPage {
-    /// Oldest first.
+    /// The matching lines, oldest first.
     pub entries: Vec<LogEntry>,
     /// The logs that could not be read, each with the reason.
     pub errors: Vec<String>,
@@ -80,7 +81,7 @@ impl LogPage {
     }
 }
 
-/// A line's time, if it begins with one, and the rest.
+/// Splits a line into its leading timestamp, if it has one, and the rest.
 #[must_use]
 pub fn split_time(line: &str) -> (Option<&str>, &str) {
     let fits = |(byte, shape): (u8, &u8)| {
@@ -96,8 +97,8 @@ pub fn split_time(line: &str) -> (Option<&str>, &str) {
     }
 }
 
-/// The last `limit` lines of `text` that are not older than `since` and contain `contains`, and whether older lines could
-/// still add to them.
+/// Returns the last `limit` lines of `text` that are not older than `since` and that contain `contains`. The
+/// boolean is true if an earlier part of the log could add to the result.
 #[must_use]
 pub fn select(
     text: &str,

@@ -1,6 +1,7 @@
-//! Removes secrets from text that leaves the cluster. Hearth logs none; this catches mistakes, and operators' settings.
+//! Removes secrets from text that leaves the cluster. Hearth does not log secrets; this guards against
+//! mistakes and covers the secrets in operators' settings.
 
-/// What replaces a secret.
+/// The replacement for a secret.
 pub const MASK: &str = "[redacted]";
 /// A setting or field whose name contains one of these holds a secret.
 const SECRET_NAMES: [&str; 7] = [
@@ -12,9 +13,9 @@ const SECRET_NAMES: [&str; 7] = [
     "authorization",
     "cookie",
 ];
-/// How JSON Web Tokens and Aegis's secrets begin.
+/// The prefixes of JSON Web Tokens and of Aegis's secrets.
 const SECRET_PREFIXES: [&str; 2] = ["eyJ", "hearth-"];
-/// Words with those prefixes that are shorter than this are names.
+/// A shorter word with one of these prefixes is treated as a name, not as a secret.
 const MIN_SECRET_BYTES: usize = 40;
 
 /// Whether the value of a setting or field of this name may be a secret.
@@ -24,7 +25,8 @@ pub fn is_secret_name(name: &str) -> bool {
     SECRET_NAMES.iter().any(|word| name.contains(word)) || name.ends_with("key") || name.ends_with("keys")
 }
 
-/// The text without private keys, tokens, passwords in URLs, values of fields with secret names, and the `known` secrets.
+/// Masks private keys, tokens, passwords in URLs, the values of fields with secret names, and the `known`
+/// secrets.
 #[must_use]
 pub fn redact(text: &str, known: &[String]) -> String {
     let mut result = String::with_capacity(text.len());
@@ -44,7 +46,8 @@ pub fn redact(text: &str, known: &[String]) -> String {
     result
 }
 
-/// `name=value`, `name="a value"` and `"name": "value"`.
+/// Masks the values of fields with secret names, in the forms `name=value`, `name="a value"` and `"name":
+/// "value"`.
 fn fields(line: &str) -> String {
     let mut result = String::new();
     let mut rest = line;
@@ -56,7 +59,7 @@ fn fields(line: &str) -> String {
         let name = before
             .rsplit(|c: char| !c.is_ascii_alphanumeric() && c != '_')
             .next();
-        // In a sentence, a colon is followed by an explanation.
+        // A colon after an unquoted word is prose, as in `invalid token: it has expired`.
         let is_field = head.ends_with('=') || head.ends_with("\":");
         if is_field && name.is_some_and(is_secret_name) {
             result.push_str(MASK);
@@ -66,6 +69,7 @@ fn fields(line: &str) -> String {
     result + rest
 }
 
+/// Returns the text after the quoted or bare value at the start of `text`.
 fn skip_value(text: &str) -> &str {
     let Some(quoted) = text.strip_prefix('"') else {
         return text.find([' ', '&']).map_or("", |end| &text[end..]);
@@ -95,6 +99,7 @@ fn url_passwords(line: &str) -> String {
     result
 }
 
+/// Masks words that look like tokens, and the word after `Bearer`.
 fn words(line: &str) -> String {
     let is_separator = |c: char| !c.is_ascii_alphanumeric() && !"-_.".contains(c);
     let mut result = String::new();

@@ -34,7 +34,7 @@ impl Severity {
 pub struct Finding {
     /// Stable name of the check, such as `node-down`.
     pub check: String,
-    /// How serious it is.
+    /// The severity of the finding.
     pub severity: Severity,
     /// The affected node. Empty if the finding concerns the whole cluster.
     pub node: String,
@@ -43,12 +43,12 @@ pub struct Finding {
     pub project: String,
     /// What is wrong.
     pub cause: String,
-    /// What to do.
+    /// How to fix the problem.
     pub fix: String,
 }
 
 impl Finding {
-    /// Marks a tenant's problem, whose notifications are rate-limited.
+    /// Attributes the finding to a project. Notifications about a project's findings are rate-limited.
     pub(crate) fn in_project(self, project: &str) -> Self {
         Self {
             project: project.to_owned(),
@@ -61,7 +61,7 @@ impl Finding {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct HealthReport {
-    /// Whether no finding is critical.
+    /// True if there is no critical finding.
     pub healthy: bool,
     /// The problems, critical ones first.
     pub findings: Vec<Finding>,
@@ -69,7 +69,7 @@ pub struct HealthReport {
     pub nodes: Vec<NodeHealth>,
     /// The node that ran the checks.
     pub checked_by: String,
-    /// When they ended, by that node's clock, in milliseconds since 1970.
+    /// When the checks finished, by that node's clock, in milliseconds since 1970.
     pub checked_ms: u64,
 }
 
@@ -79,15 +79,15 @@ pub struct HealthReport {
 #[schema(as = NodeHealthState)]
 #[non_exhaustive]
 pub enum NodeState {
-    /// It reported its state.
+    /// The machine reported its state.
     Up,
-    /// It did not respond.
+    /// The machine did not respond.
     Down,
-    /// It could not be checked.
+    /// The machine could not be checked.
     Unknown,
 }
 
-/// One machine.
+/// The health of one machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct NodeHealth {
@@ -97,37 +97,37 @@ pub struct NodeHealth {
     pub address: String,
     /// Roles of the node.
     pub roles: Vec<String>,
-    /// Whether it responded.
+    /// Whether the machine responded.
     pub state: NodeState,
-    /// Its processes, in start order. Empty unless it is up.
+    /// The machine's processes, in start order. Empty unless the machine is up.
     pub processes: Vec<ProcessHealth>,
 }
 
-/// One process.
+/// The health of one process.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct ProcessHealth {
-    /// Its name on its machine.
+    /// The name of the process on its machine.
     pub name: String,
-    /// Whether it runs and can do its work.
+    /// Whether the process is running and ready.
     pub ready: bool,
-    /// Process ID. Null if it does not run.
+    /// Process ID. Null if the process is not running.
     pub pid: Option<u32>,
-    /// Seconds since it started.
+    /// Seconds since the process started.
     pub uptime_s: Option<u64>,
     /// Resident memory.
     pub memory_bytes: Option<u64>,
-    /// The version that it reports.
+    /// The version that the process reports.
     pub version: Option<String>,
-    /// Its ports.
+    /// The ports of the process.
     pub ports: Vec<u16>,
-    /// Why it is not ready.
+    /// Why the process is not ready.
     pub detail: String,
 }
 
 impl HealthReport {
-    /// Diagnoses the facts.
+    /// Diagnoses the facts and builds the report.
     #[must_use]
     pub fn of(facts: &ClusterFacts) -> Self {
         let nodes = facts.machines.iter().map(|machine| NodeHealth {
@@ -157,7 +157,7 @@ impl HealthReport {
         report
     }
 
-    /// Adds the findings that it does not have yet.
+    /// Adds findings, skipping duplicates.
     pub fn add(&mut self, findings: impl IntoIterator<Item = Finding>) {
         for finding in findings {
             if !self.findings.contains(&finding) {

@@ -1,4 +1,5 @@
-//! Support bundles. Only what is named here goes in, and all of it is redacted on its own machine.
+//! Builds support bundles. A bundle contains only the items listed in this file, and each machine redacts its
+//! own files before it sends them.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -17,7 +18,7 @@ use crate::host::summary;
 use crate::http::{NO_QUERY, parse};
 use crate::{Probe, logs, paths};
 
-/// Lines of each log.
+/// Number of lines included from each log.
 const LOG_LINES: u32 = 2000;
 const HOST_FILES: [&str; 6] = [
     "/etc/os-release",
@@ -33,10 +34,8 @@ const HOST_COMMANDS: [&str; 2] = ["ip -brief address", "ip route"];
 type Files = BTreeMap<String, String>;
 
 impl Probe {
-    /// The health, facts, settings, logs and metrics of all machines that this node may ask, as a `.tar.gz` file.
-    ///
-    /// # Errors
-    /// When the archive cannot be built.
+    /// Builds a `.tar.gz` archive with the health, facts, settings, logs and metrics of all machines that
+    /// this node may query.
     pub async fn support_bundle(&self) -> io::Result<Vec<u8>> {
         let (facts, report) = self.health().await;
         let secrets = known_secrets(&self.layout);
@@ -49,7 +48,7 @@ impl Probe {
             redact_json(document, &secrets);
             append(&mut archive, name, &format!("{document:#}\n"))?;
         }
-        // One machine at a time, so that only compressed data adds up.
+        // Machines are fetched one at a time, so that only compressed data accumulates in memory.
         for member in self.known_members() {
             let files = if self.is_self(&member) {
                 Ok(self.bundle_files().await)
@@ -58,6 +57,7 @@ impl Probe {
                 body.and_then(|body| parse(&body))
             };
             let files = files.unwrap_or_else(|why| Files::from([("unreachable.txt".to_owned(), why + "\n")]));
+            // A peer chooses the file names, which must not escape its directory in the archive.
             let is_plain = |name: &str| !name.contains("..") && !name.starts_with('/');
             for (name, text) in files.iter().filter(|(name, _)| is_plain(name)) {
                 append(&mut archive, &format!("nodes/{}/{name}", member.name), text)?;
@@ -66,7 +66,7 @@ impl Probe {
         archive.into_inner()?.finish()
     }
 
-    /// This machine's part of a bundle.
+    /// Returns this machine's redacted files for a support bundle.
     pub async fn bundle_files(&self) -> BTreeMap<String, String> {
         let node = self.layout.spec.name.as_str();
         let processes = self.layout.processes();
@@ -94,7 +94,7 @@ fn append(archive: &mut tar::Builder<impl io::Write>, name: &str, text: &str) ->
     archive.append_data(&mut header, format!("hearth-support/{name}"), text.as_bytes())
 }
 
-/// The secrets that are kept as plain text, to be removed wherever they appear.
+/// Reads the secrets that the node stores in plain text, so that they can be redacted wherever they appear.
 fn known_secrets(layout: &Layout) -> Vec<String> {
     let read = |path| fs::read_to_string(path).unwrap_or_default();
     let credentials = read(layout.data.join("admin-credentials"));
@@ -120,7 +120,7 @@ fn configuration(layout: &Layout, secrets: &[String]) -> Files {
     files
 }
 
-/// The host's description and the logs.
+/// Returns the host description and the logs, not yet redacted.
 fn texts(layout: &Layout) -> Files {
     let mut files = Files::from([("host.txt".to_owned(), host())]);
     for name in logs::names(layout, &LogQuery::default()) {
@@ -152,7 +152,7 @@ fn redact_toml(name: &str, value: &mut Value, secrets: &[String]) {
     match value {
         Value::Table(table) => {
             for (key, inner) in table.iter_mut() {
-                // Whatever is below a secret name is secret.
+                // Everything nested under a secret name is treated as secret.
                 redact_toml(
                     if is_secret_name(name) { name } else { key.as_str() },
                     inner,
@@ -161,7 +161,8 @@ fn redact_toml(name: &str, value: &mut Value, secrets: &[String]) {
             }
         }
         Value::Array(items) => items.iter_mut().for_each(|item| redact_toml(name, item, secrets)),
-        // A file's name helps, and is no secret. Base64 may begin with a slash, too.
+        // File paths are kept, because they are useful and not secret. Base64 can also start with a slash,
+        // but has no dot.
         Value::String(text) if is_secret_name(name) && !(text.starts_with('/') && text.contains('.')) => {
             MASK.clone_into(text);
         }

@@ -1,4 +1,4 @@
-//! Chainfire's quorum and members.
+//! Gathers facts about Chainfire's quorum and members.
 
 use std::time::Duration;
 
@@ -8,15 +8,16 @@ use hearth_service::error::ErrorKind;
 use hearth_service::tls::Identity;
 use monitor_core::facts::{ChainfireFacts, MemberFacts};
 
-/// Longer than an election.
+/// Longer than an election, so that an election is not reported as a lost quorum.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// `None` if Chainfire cannot be asked with this certificate.
+/// Queries the quorum and each member's status. Returns `None` if Chainfire cannot be queried with this
+/// certificate.
 pub(crate) async fn facts(layout: &Layout, identity: &Identity) -> Option<ChainfireFacts> {
     let connect =
         |endpoints: Vec<String>| Client::connect(&ClientConfig::new(endpoints), Some(identity.clone())).ok();
     let client = connect(layout.chainfire_endpoints())?.with_deadline(QUORUM_TIMEOUT);
-    // The read is linearizable.
+    // Listing the members is a linearizable read, so success proves a quorum.
     let listed = Box::pin(client.member_list()).await;
     let quorum = listed.is_ok();
     let members: Vec<(MemberFacts, Option<String>)> = match listed {
@@ -39,7 +40,7 @@ pub(crate) async fn facts(layout: &Layout, identity: &Identity) -> Option<Chainf
             };
             listed.into_iter().map(member).collect()
         }
-        // A member of an older release does not know the monitor.
+        // A member that runs an older release does not authorize the monitor.
         Err(error) if error.kind() == ErrorKind::PermissionDenied => return None,
         Err(_) => {
             let member = |process: hearth_node::Process| {

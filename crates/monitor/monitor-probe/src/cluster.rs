@@ -1,4 +1,4 @@
-//! The facts of all machines.
+//! Gathers the facts of all machines.
 
 use std::time::Duration;
 
@@ -11,19 +11,21 @@ use serde::Serialize;
 use crate::http::{NO_QUERY, listens, parse};
 use crate::{Member, Probe, paths};
 
-/// How long another monitor may take.
+/// Timeout for a request to another monitor.
 const PEER_TIMEOUT: Duration = Duration::from_secs(20);
-/// Machines asked at a time.
+/// Maximum number of machines queried concurrently.
 pub(crate) const CONCURRENT_MACHINES: usize = 64;
-/// Time for a volume that is being created or deleted to be so both in its record and on disk.
+/// Delay before rechecking a missing volume. It lets a creation or deletion reach both the record and the
+/// disk.
 const SETTLE: Duration = Duration::from_secs(1);
 
 impl Probe {
-    /// Checks every machine that this node may ask.
+    /// Checks every machine that this node may query.
     pub async fn health(&self) -> (ClusterFacts, HealthReport) {
         let facts = self.cluster().await;
         let report = HealthReport::of(&facts);
-        // Records and files are not read at one instant, so a missing file must be seen twice.
+        // Records and files are not read atomically, so a missing file is reported only if a second check
+        // confirms it.
         if report
             .findings
             .iter()
@@ -82,7 +84,8 @@ impl Probe {
         }
     }
 
-    /// The responses of the other control-plane monitors that give one in time, each with its node's name.
+    /// Requests `path` from the other control-plane monitors. Returns the node name and response body of each
+    /// that responds within `timeout`.
     pub async fn ask_monitors(&self, path: &str, timeout: Duration) -> Vec<(String, String)> {
         let mut members = self.known_members();
         members.retain(|member| member.has_control_plane() && !self.is_self(member));

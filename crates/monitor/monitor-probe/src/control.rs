@@ -1,4 +1,5 @@
-//! The control sockets of agents and guards: HTTP over a Unix socket, for the local operator only.
+//! Client for the control sockets of agents and guards, which serve HTTP over a Unix socket to the local
+//! operator only.
 
 use std::io;
 use std::path::Path;
@@ -21,10 +22,11 @@ pub async fn accepts(socket: &Path) -> bool {
     )
 }
 
-/// Whether the cluster lists the agent's node. `None` for an older agent, which does not report that.
+/// Whether the agent's node is registered with the cluster. Returns `None` for an older agent that does not
+/// report this.
 ///
 /// # Errors
-/// When the agent does not respond within `timeout`, or its response is invalid.
+/// Fails if the agent does not respond within `timeout`, or its response is invalid.
 pub async fn is_registered(socket: &Path, timeout: Duration) -> io::Result<Option<bool>> {
     match tokio::time::timeout(timeout, exchange(socket, "GET", "/registered")).await?? {
         (StatusCode::NOT_FOUND, _) => Ok(None),
@@ -32,7 +34,7 @@ pub async fn is_registered(socket: &Path, timeout: Duration) -> io::Result<Optio
     }
 }
 
-/// Whether a guard responds within `timeout`, and holds its lease.
+/// Whether the guard responds within `timeout` and holds its lease.
 pub async fn holds_lease(socket: &Path, timeout: Duration) -> bool {
     let body = get(socket, "/status", timeout).await.unwrap_or_default();
     serde_json::from_str::<GuardStatus>(&body).is_ok_and(|status| status.standing.lease_held)
@@ -41,7 +43,7 @@ pub async fn holds_lease(socket: &Path, timeout: Duration) -> bool {
 /// Sends one request and returns the body of a successful response.
 ///
 /// # Errors
-/// When the connection fails, or the status is not a success.
+/// Fails if the connection fails or the status is not a success.
 pub async fn request(socket: &Path, method: &str, path: &str) -> io::Result<String> {
     match exchange(socket, method, path).await? {
         (status, body) if status.is_success() => Ok(body),

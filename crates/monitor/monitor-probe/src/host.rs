@@ -1,4 +1,4 @@
-//! The facts that need no running service: address, configuration, certificates and disks.
+//! Gathers the facts that need no running service: address, configuration, certificates and disks.
 
 #[cfg(target_os = "linux")]
 use std::collections::BTreeSet;
@@ -51,7 +51,8 @@ pub(crate) fn config_errors(layout: &Layout, processes: &[Process]) -> Vec<Strin
     errors.map(|error| summary(&error)).collect()
 }
 
-/// An error on one line. A parse error also quotes the file, which may have a secret there.
+/// Formats an error on one line. The source excerpt of a parse error is dropped, because it may contain a
+/// secret.
 pub(crate) fn summary(error: &NodeError) -> String {
     let text = chain(error);
     let lines = text.lines().filter(|line| !line.contains(" |"));
@@ -64,7 +65,7 @@ pub(crate) fn certificates(layout: &Layout, processes: &[Process]) -> Vec<Certif
     let of_processes = processes.iter().map(|process| {
         let files = layout.tls(&process.name);
         let mut facts = certificate(&process.name, CertificateKind::Process, &files.cert);
-        // This also finds a key that is missing or belongs to another certificate.
+        // Loading the identity also detects a key that is missing or that belongs to another certificate.
         if has_ca && facts.error.is_none() {
             facts.error = Identity::load(&files).err().map(|error| chain(&error));
         }
@@ -102,7 +103,8 @@ fn read_small(path: &Path) -> Result<String, String> {
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// From when until when a PEM file's certificate is valid. Like the API proxy, it accepts any layout and any order of a chain.
+/// Returns the validity period of the certificate in a PEM file, in seconds since 1970. Like the API proxy,
+/// this accepts any whitespace and any order of the chain.
 fn validity(text: &str, kind: CertificateKind) -> Option<(u64, u64)> {
     let all = text.split(BEGIN).skip(1).filter_map(|block| {
         let base64: String = block.split_once(END)?.0.split_whitespace().collect();
@@ -118,14 +120,15 @@ fn validity(text: &str, kind: CertificateKind) -> Option<(u64, u64)> {
         ))
     });
     let chosen = match kind {
-        // The file also has the CAs that are being retired.
+        // The CA file also holds the CAs that are being retired, so take the one that expires last.
         CertificateKind::Ca => all.max_by_key(|(_, (_, until))| *until),
         _ => all.min_by_key(|(is_ca, _)| *is_ca),
     };
     chosen.map(|(_, validity)| validity)
 }
 
-/// The shared directory is left out: a network file system may hang.
+/// Returns the usage of each file system that holds the node's data. The shared directory is skipped, because
+/// a network file system may hang.
 #[cfg(target_os = "linux")]
 pub(crate) fn disks(layout: &Layout, processes: &[Process]) -> Vec<DiskFacts> {
     let own = processes.iter().map(|process| layout.state(&process.name));
@@ -146,7 +149,7 @@ pub(crate) fn disks(layout: &Layout, processes: &[Process]) -> Vec<DiskFacts> {
     disks.collect()
 }
 
-// Other systems have no node to probe.
+// Nodes run only on Linux, so other systems have nothing to probe.
 #[cfg(not(target_os = "linux"))]
 pub(crate) const fn address_is_missing(_: &Layout) -> bool {
     false

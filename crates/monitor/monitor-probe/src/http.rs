@@ -1,4 +1,4 @@
-//! HTTPS with a cluster certificate.
+//! An HTTPS client that authenticates with a cluster certificate.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -52,7 +52,8 @@ impl From<reqwest::Error> for Failure {
     }
 }
 
-/// A pool of connections. Clones share it. The default has no certificate, and all its requests fail.
+/// An HTTPS client whose clones share one connection pool. The default value has no certificate, and all its
+/// requests fail.
 #[derive(Clone, Debug, Default)]
 pub struct Http {
     pub(crate) identity: Option<Identity>,
@@ -60,7 +61,7 @@ pub struct Http {
 }
 
 impl Http {
-    /// Connects with this certificate, also after it is renewed.
+    /// Creates a client for this identity. The client picks up renewed certificates.
     #[must_use]
     pub fn new(identity: Identity) -> Self {
         Self {
@@ -69,6 +70,7 @@ impl Http {
         }
     }
 
+    /// Returns the cached client, and rebuilds it if the identity's TLS configuration has changed.
     fn client(&self) -> Result<reqwest::Client, String> {
         let current = self
             .identity
@@ -90,7 +92,7 @@ impl Http {
         Ok(client)
     }
 
-    /// A response, or why there is none.
+    /// Sends a GET request. Any HTTP status counts as a response.
     pub(crate) async fn get(
         &self,
         address: SocketAddr,
@@ -115,7 +117,7 @@ impl Http {
         })
     }
 
-    /// The body of a successful response.
+    /// Sends a GET request and returns the body. An unsuccessful status is an error.
     pub(crate) async fn text(
         &self,
         address: SocketAddr,
@@ -137,7 +139,7 @@ pub(crate) fn parse<T: DeserializeOwned>(body: &str) -> Result<T, String> {
     serde_json::from_str(body).map_err(|error| format!("invalid response: {error}"))
 }
 
-/// The innermost cause: the outer ones only repeat the URL.
+/// Returns the message of the innermost cause, because the outer errors only repeat the URL.
 fn describe(error: &reqwest::Error) -> String {
     if error.is_timeout() {
         return TIMED_OUT.to_owned();
@@ -152,7 +154,7 @@ fn describe(error: &reqwest::Error) -> String {
     }
 }
 
-/// Whether something accepts TCP connections there.
+/// Whether `address` accepts TCP connections.
 pub(crate) async fn listens(address: SocketAddr) -> bool {
     let connect = tokio::net::TcpStream::connect(address);
     matches!(

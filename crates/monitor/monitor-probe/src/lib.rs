@@ -1,13 +1,15 @@
-//! Gathers the facts, logs and metrics of a node, and asks the other nodes' monitors for theirs. The monitor and the CLI
-//! both use it, so a node can be diagnosed while none of its services runs.
+//! Gathers the facts, logs and metrics of a node, and requests those of other nodes from their monitors. Both
+//! the monitor and the CLI use this crate, so a node can be diagnosed while none of its services is running.
 //!
-//! What it does not know: what the facts mean (`monitor-core`), or users and their permissions.
+//! This crate does not know what the facts mean (`monitor-core`), and knows nothing of users and their
+//! permissions.
 //!
 //! Entry points: [`Probe`]; [`Known`] for pid files; [`control`] for the sockets of agents and guards.
 //!
 //! Invariants:
-//! - every call has a timeout and a size limit, and whatever fails becomes a fact, not an error;
-//! - it writes nothing but the cached list of machines;
+//! - every call has a timeout and a size limit, and a failure is recorded as a fact instead of returned as an
+//!   error;
+//! - the only file that it writes is the cached list of machines;
 //! - no private key or password file is ever part of a result.
 
 mod bundle;
@@ -34,67 +36,63 @@ pub use self::http::Http;
 pub use self::machines::Member;
 pub use self::pid::Known;
 
-/// Where a monitor serves the other monitors.
+/// The routes that a monitor serves to other monitors.
 pub mod paths {
     /// The node's facts.
     pub const FACTS: &str = "/internal/facts";
-    /// Its processes that do not respond.
+    /// The node's processes that do not respond.
     pub const LIVENESS: &str = "/internal/liveness";
-    /// Its state of notifications.
+    /// The monitor's notification ledger.
     pub const LEDGER: &str = "/internal/notifications";
     /// The notification targets whose last delivery failed.
     pub const FAILING_TARGETS: &str = "/internal/failing-targets";
-    /// Its logs.
+    /// The node's logs.
     pub const LOGS: &str = "/internal/logs";
-    /// Its part of a support bundle.
+    /// The node's part of a support bundle.
     pub const FILES: &str = "/internal/files";
-    /// Followed by a process's name: its metrics.
+    /// A process's metrics. The process name follows this prefix.
     pub const METRICS: &str = "/internal/metrics/";
 }
 
-/// Why a request for one node or process has no result.
+/// The error of a request that addresses one node or process.
 #[derive(Debug, thiserror::Error)]
 pub enum ProbeError {
-    /// No node has this name.
     #[error("node `{0:.64}` not found; `hearth status` lists the nodes")]
     UnknownNode(String),
-    /// No process has this name.
     #[error("process `{0:.64}` not found; `hearth status` lists the processes")]
     UnknownProcess(String),
-    /// It does not respond.
+    /// The target does not respond. Holds its name and the reason.
     #[error("{0} does not respond: {1}")]
     Unavailable(String, String),
 }
 
-/// A node's view of itself and of its cluster.
+/// Gathers information about the local node and, through their monitors, about the other nodes.
 #[derive(Clone, Debug)]
 pub struct Probe {
     layout: Layout,
-    /// Why the spec cannot be used; `layout` is then the node as it was created.
+    /// Why the node spec cannot be used. If set, `layout` describes the node as it was first created.
     spec_error: Option<String>,
     http: Http,
 }
 
 impl Probe {
-    /// The node in a data directory, with its monitor's certificate, or else that of its local tools.
+    /// Opens the node in the data directory `data`. Uses the monitor's certificate, or else that of the local
+    /// tools.
     ///
     /// # Errors
-    /// When there is no node.
+    /// Fails if the directory does not hold a node.
     pub fn open(data: &Path) -> Result<Self, NodeError> {
         let mut probe = Self::with(data, Http::default())?;
         let layout = &probe.layout;
         let load = |name: &str| Identity::load(&layout.tls(name));
         let monitor = machines::monitor_of(layout).and_then(|monitor| load(&monitor.name).ok());
-        // The node's facts say why no certificate loads.
+        // A missing certificate is not an error here, because the node's facts report it.
         let identity = monitor.or_else(|| load(&layout.operator()).ok());
         probe.http = identity.map(Http::new).unwrap_or_default();
         Ok(probe)
     }
 
-    /// The same with existing connections.
-    ///
-    /// # Errors
-    /// When there is no node.
+    /// Like [`Self::open`], but uses an existing HTTP client.
     pub fn with(data: &Path, http: Http) -> Result<Self, NodeError> {
         let (layout, spec_error) = match Layout::load(data) {
             Ok(layout) => (layout, None),
@@ -108,10 +106,11 @@ impl Probe {
         })
     }
 
-    /// A node with the certificate of its local tools, which suffices to check its processes.
+    /// Creates a probe with the certificate of the local tools, which is sufficient for checking the node's
+    /// own processes.
     ///
     /// # Errors
-    /// When that certificate cannot be loaded.
+    /// Fails if that certificate cannot be loaded.
     pub fn of(layout: &Layout) -> Result<Self, TlsError> {
         Ok(Self {
             http: Http::new(Identity::load(&layout.tls(&layout.operator()))?),
@@ -120,13 +119,12 @@ impl Probe {
         })
     }
 
-    /// The node.
     #[must_use]
     pub const fn layout(&self) -> &Layout {
         &self.layout
     }
 
-    /// Whether the node is part of a cluster whose other machines it may not ask.
+    /// Whether this is a compute-only node, which is not allowed to query the other machines.
     #[must_use]
     pub fn is_compute_only(&self) -> bool {
         self.layout.spec.runs("node-monitor")

@@ -1,4 +1,5 @@
-//! Which machines and processes respond. Unlike a diagnosis, this does not wait for those that hang.
+//! Checks which machines and processes respond. Unlike a diagnosis, this uses short timeouts and does not
+//! wait for those that hang.
 
 use std::time::Duration;
 
@@ -12,11 +13,12 @@ use crate::http::{NO_QUERY, parse};
 use crate::{Member, Probe, control, paths};
 
 const PROCESS_TIMEOUT: Duration = Duration::from_secs(2);
-/// Longer, so that a machine has the time to name a process that hangs.
+/// Longer than `PROCESS_TIMEOUT`, so that a machine has time to report which process hangs.
 const MACHINE_TIMEOUT: Duration = Duration::from_millis(2500);
 
 impl Probe {
-    /// Checks the machines as they were last listed: Kindling may be what hangs.
+    /// Checks all machines. It uses the cached list of machines, because Kindling may be the process that
+    /// hangs.
     pub async fn liveness(&self) -> LivenessReport {
         let members = self.known_members();
         let checks: Vec<_> = members.iter().map(|member| self.liveness_of(member)).collect();
@@ -36,7 +38,7 @@ impl Probe {
         };
         let response = self.http.get(monitor, paths::LIVENESS, NO_QUERY, MACHINE_TIMEOUT);
         match response.await {
-            // A monitor of an older release lacks the route, but it has responded.
+            // An older monitor lacks this route, but its error response still shows that it is alive.
             Ok(response) => parse(&response.body).unwrap_or_default(),
             Err(_) => LivenessReport::from_iter([Unresponsive::new(&member.name, None)]),
         }
@@ -54,7 +56,8 @@ impl Probe {
             .collect()
     }
 
-    /// Any status will do. A connection is not enough: the kernel accepts it for a process that hangs.
+    /// Whether the process returns any HTTP response. A successful connection is not enough, because the
+    /// kernel accepts connections for a hung process.
     async fn responds(&self, process: &Process) -> bool {
         if let Some(address) = process.listen(0) {
             let response = self.http.get(address, "/version", NO_QUERY, PROCESS_TIMEOUT);

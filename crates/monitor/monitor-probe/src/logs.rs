@@ -1,4 +1,4 @@
-//! Reading the logs of this node and of the others.
+//! Reads the logs of this node and of other nodes.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -15,14 +15,15 @@ use crate::http::parse;
 use crate::{Known, Member, Probe, ProbeError, paths};
 
 const SUPERVISOR: &str = "supervisor";
-/// How much of a file's end is read first; it grows by `GROWTH` until enough lines match.
+/// Initial size of the window that is read from the end of a file. It is multiplied by `GROWTH` until enough
+/// lines match.
 const FIRST_WINDOW_BYTES: u64 = 64 << 10;
 const GROWTH: u64 = 16;
-/// Only so much of one file is searched.
+/// Maximum number of bytes searched in one file.
 const MAX_WINDOW_BYTES: u64 = 64 << 20;
-/// The same for the journal, in lines.
+/// Maximum number of lines searched in the journal.
 const MAX_JOURNAL_LINES: &str = "20000";
-/// The most lines that an error message has.
+/// Number of lines at the end of a log that are searched for an exit error.
 const ERROR_LINES: usize = 10;
 
 /// Which lines of one log to return.
@@ -47,10 +48,10 @@ fn is_selected(query: &LogQuery, process: &Process) -> bool {
 }
 
 impl Probe {
-    /// The newest matching lines of all machines that this node may ask.
+    /// Returns the newest matching lines from all machines that this node may query.
     ///
     /// # Errors
-    /// When the query names an unknown node or process.
+    /// Fails if the query names an unknown node or process.
     pub async fn logs(&self, query: &LogQuery) -> Result<LogPage, ProbeError> {
         let mut members = self.members().await;
         if let Some(node) = &query.node {
@@ -92,7 +93,7 @@ impl Probe {
         })
     }
 
-    /// The same of this machine.
+    /// Returns the newest matching lines from this machine.
     pub async fn own_logs(&self, query: &LogQuery) -> LogPage {
         let layout = self.layout.clone();
         let query = query.clone();
@@ -134,14 +135,14 @@ pub(crate) fn read(layout: &Layout, query: &LogQuery) -> LogPage {
     all
 }
 
-/// A time as log lines have it, so that the two compare as text.
+/// Formats a time like the timestamps in log lines, so that the two can be compared as strings.
 fn time_text(ms: u64) -> String {
     let ms = ms.min(MAX_SINCE_MS);
     let seconds = hearth_service::clock::rfc3339(Duration::from_secs(ms / 1000)).unwrap_or_default();
     format!("{}.{:03}000Z", seconds.trim_end_matches('Z'), ms % 1000)
 }
 
-/// The error with which a process last exited.
+/// Returns the error with which a process last exited: an `error: ` line after the last regular log event.
 pub(crate) fn last_error(layout: &Layout, name: &str) -> Option<String> {
     let selection = Selection {
         source: ("", name),
@@ -162,7 +163,8 @@ pub(crate) fn last_error(layout: &Layout, name: &str) -> Option<String> {
 
 fn read_log(layout: &Layout, selection: &Selection<'_>) -> io::Result<Vec<LogEntry>> {
     let current = layout.log(selection.source.1);
-    // A file from the time under the supervisor may be left over.
+    // A log file may be left over from when the supervisor ran the process. If the process's stderr is not a
+    // file (the link then reads like `socket:[N]`), its log is in the journal.
     let stderr = Known::from_file(&layout.pid_file(selection.source.1))
         .and_then(|known| std::fs::read_link(format!("/proc/{}/fd/2", known.pid)).ok());
     if !current.exists() || stderr.is_some_and(|target| target.is_relative()) {
@@ -194,7 +196,8 @@ fn read_file(path: &Path, selection: &Selection<'_>, limit: usize) -> io::Result
         file.seek(SeekFrom::Start(start))?;
         (&file).take(length - start).read_to_end(&mut bytes)?;
         let text = String::from_utf8_lossy(&bytes);
-        // A window begins within a line.
+        // A window that does not start at the beginning of the file may start mid-line, so its first line is
+        // dropped.
         let text = if start > 0 {
             text.split_once('\n').unwrap_or_default().1
         } else {
@@ -209,7 +212,7 @@ fn read_file(path: &Path, selection: &Selection<'_>, limit: usize) -> io::Result
     }
 }
 
-/// With one systemd unit per process there are no log files.
+/// Reads a process's log from the journal. A deployment with one systemd unit per process has no log files.
 fn read_journal(layout: &Layout, selection: &Selection<'_>) -> Vec<LogEntry> {
     let Some(process) = layout
         .process(selection.source.1)

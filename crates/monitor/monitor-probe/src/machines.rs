@@ -1,4 +1,5 @@
-//! The machines of the cluster: from Kindling, or else as last seen, because they matter most when Chainfire is down.
+//! Lists the machines of the cluster. The list comes from Kindling and is cached on disk, because it is
+//! needed most when Chainfire is down.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -17,22 +18,22 @@ const KINDLING_TIMEOUT: Duration = Duration::from_secs(3);
 /// A machine that has joined the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// Node name.
     pub name: String,
     /// Absent in a single-machine cluster.
     pub address: Option<IpAddr>,
-    /// Its role sets.
     pub roles: Vec<RoleSet>,
 }
 
 impl Member {
-    /// Whether it is a control-plane node or a witness, and so has a monitor that serves the API.
+    /// Whether the machine is a control-plane node or a witness, whose monitor serves the API.
     #[must_use]
     pub fn has_control_plane(&self) -> bool {
         self.roles.iter().any(|set| set.is_voter())
     }
 
-    /// Its monitor, if it is another machine, and a port that every release opens on such a machine.
+    /// Returns the address of the machine's monitor, and that of a service that every release runs on such a
+    /// machine. The second distinguishes a machine without a monitor from one that is down. Returns `None` if
+    /// the machine has no address.
     pub(crate) fn ports(&self) -> Option<(SocketAddr, SocketAddr)> {
         let (monitor, other) = if self.has_control_plane() {
             (roles::MONITOR, roles::CHAINFIRE_CLIENT)
@@ -66,7 +67,8 @@ impl Probe {
         }
     }
 
-    /// The machines that this node may ask, by name, as last seen. Always includes this one.
+    /// Returns the cached list of machines that this node may query, sorted by name. It always includes this
+    /// machine.
     #[must_use]
     pub fn known_members(&self) -> Vec<Member> {
         let cached = std::fs::read_to_string(self.cache()).ok();
@@ -85,7 +87,8 @@ impl Probe {
         members
     }
 
-    /// The same after asking Kindling.
+    /// Fetches the list of machines from Kindling and updates the cache. Falls back to the cache if that
+    /// fails.
     pub async fn members(&self) -> Vec<Member> {
         let Some(mut listed) = self.listed_members().await else {
             return self.known_members();
@@ -96,7 +99,7 @@ impl Probe {
         if listed != self.known_members()
             && let Ok(bytes) = serde_json::to_vec(&listed)
         {
-            // The disk may be full; it is only a cache.
+            // A write error, such as a full disk, is ignored because the file is only a cache.
             let _ = write_private(&self.cache(), &bytes);
         }
         listed
@@ -138,7 +141,8 @@ impl Probe {
         self.layout.state("monitor").join("machines.json")
     }
 
-    /// The processes that a machine runs, which follow from its roles. So a machine that is down still has them.
+    /// Returns the processes that a machine should run. They are derived from its roles, so this also works
+    /// for a machine that is down.
     #[must_use]
     pub fn processes_on(&self, member: &Member) -> Vec<Process> {
         let mut layout = self.layout.clone();

@@ -1,4 +1,4 @@
-//! The metrics of any process of the cluster, with those that every process has.
+//! Fetches the metrics of any process in the cluster, and adds the standard process metrics.
 
 use hearth_node::Process;
 use monitor_core::exposition::Exposition;
@@ -8,10 +8,10 @@ use crate::node::GuardStatus;
 use crate::{Known, Member, Probe, ProbeError, paths};
 
 impl Probe {
-    /// The OpenMetrics text of a process on any machine.
+    /// Returns the OpenMetrics text of a process on any machine.
     ///
     /// # Errors
-    /// When there is no such process, or it does not respond.
+    /// Fails if the node or process does not exist, or does not respond.
     pub async fn metrics(&self, node: &str, process: &str) -> Result<String, ProbeError> {
         let member = self
             .known_members()
@@ -71,7 +71,8 @@ impl Probe {
         Ok(text.finish())
     }
 
-    /// The first control-plane machine that is up. All monitors choose the same one to relay compute-only nodes' metrics.
+    /// Returns the first control-plane machine that is up. All monitors thus choose the same one to relay the
+    /// metrics of compute-only nodes.
     pub async fn relay(&self, members: &[Member]) -> Member {
         for member in members.iter().filter(|member| member.has_control_plane()) {
             match member.ports() {

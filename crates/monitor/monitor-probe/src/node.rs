@@ -1,4 +1,4 @@
-//! The facts of this node.
+//! Gathers the facts of this node.
 
 use std::time::Duration;
 
@@ -13,13 +13,14 @@ use serde::Deserialize;
 use crate::http::{Failure, NO_QUERY, listens, parse};
 use crate::{Known, Probe, chainfire, control, host, logs, raid};
 
-/// How long a process may take to say that it is ready.
+/// Timeout for a readiness check.
 pub(crate) const READY_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long it may take to report its facts or metrics.
+/// Timeout for fetching a process's facts or metrics.
 pub(crate) const REPORT_TIMEOUT: Duration = Duration::from_secs(8);
-/// Processes asked at a time. On a slow machine all handshakes at once take too long together, and none succeeds.
+/// Maximum number of processes queried concurrently. On a slow machine, running all TLS handshakes at once
+/// makes all of them time out.
 const AT_ONCE: usize = 3;
-/// Where a service reports to the monitor.
+/// The route on which a service reports its facts to the monitor.
 const SERVICE_FACTS: &str = "/internal/health";
 
 /// The response of a guard's `/status`.
@@ -40,7 +41,7 @@ pub(crate) struct GuardState {
 }
 
 impl Probe {
-    /// The state of these processes, in start order.
+    /// Returns the state of these processes, in start order.
     pub async fn processes(&self, processes: &[Process]) -> Vec<ProcessFacts> {
         let mut processes = processes.to_vec();
         processes.sort_by_key(|process| process.role.stage);
@@ -106,7 +107,7 @@ impl Probe {
         }
     }
 
-    /// Everything that this node observes of itself.
+    /// Gathers all of this node's facts.
     pub async fn node(&self) -> NodeFacts {
         let started_ms = now_ms();
         let processes = self.layout.processes();
@@ -166,7 +167,8 @@ impl Probe {
         facts
     }
 
-    /// `None` from an older release, and while the role or Chainfire does not respond, which is a finding of its own.
+    /// Fetches a report from the ready process with this role. Failures are ignored: an older release may
+    /// lack the route, and an unresponsive role or Chainfire raises its own finding.
     async fn optional_report<T: serde::de::DeserializeOwned>(
         &self,
         ready: &[&Process],
@@ -177,11 +179,14 @@ impl Probe {
         parse(&Box::pin(self.ask(process, path)).await.ok()?).ok()
     }
 
+    /// For each stopped process, records the last error in its log, and any of its ports that another program
+    /// holds.
     async fn explain_stopped(&self, states: &mut [ProcessFacts], processes: &[Process]) {
         for state in states.iter_mut().filter(|state| state.health.pid.is_none()) {
             let name = &state.health.name;
             state.last_error = logs::last_error(&self.layout, name);
-            // A Hearth process that was started by hand has no pid file, but it tells its version.
+            // A Hearth process that was started by hand has no pid file but reports a version. Its ports do
+            // not count as taken.
             let process = processes
                 .iter()
                 .find(|process| process.name == *name && state.health.version.is_none());
@@ -196,11 +201,13 @@ impl Probe {
         }
     }
 
+    /// Fetches the main report of a process, or returns `None` if it has none.
     async fn report(&self, process: &Process) -> Option<Result<String, String>> {
         let path = match process.role.name {
             "plasmavmc" | "flaredb-pd" | "agent" => SERVICE_FACTS,
             "guard" => "/status",
-            // An older Aegis lacks the route, and one that cannot read Chainfire is reported as not ready.
+            // Errors are ignored: an older Aegis lacks the route, and one that cannot read Chainfire is
+            // already reported as not ready.
             "aegis" => return self.ask(process, "/v1/key-rotation").await.ok().map(Ok),
             _ => return None,
         };

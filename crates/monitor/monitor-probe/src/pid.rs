@@ -1,23 +1,24 @@
-//! Processes of this machine, as `/proc` shows them.
+//! Inspects this machine's processes through `/proc`.
 
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-/// A process: its pid and start time (pids are used again).
+/// Identifies a process by its pid and start time. The start time guards against pid reuse.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Known {
-    /// Its process ID.
     pub pid: u32,
     start: u64,
 }
 
-/// The kernel counts in hundredths of a second for user space, whatever its own tick is.
+/// Converts clock ticks to a duration. `/proc` reports hundredths of a second, regardless of the kernel's own
+/// tick rate.
 const fn ticks(count: u64) -> Duration {
     Duration::from_millis(count.saturating_mul(10))
 }
 
-/// A numeric field of `/proc/PID/stat`, counted as in proc(5). `None` for a process that has ended.
+/// Reads a numeric field of `/proc/PID/stat`, numbered as in proc(5). Returns `None` if the process has
+/// exited.
 fn stat(pid: u32, field: usize) -> Option<u64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
@@ -28,7 +29,7 @@ fn stat(pid: u32, field: usize) -> Option<u64> {
 }
 
 impl Known {
-    /// The process that has this pid now.
+    /// Returns the process that currently has this pid.
     #[must_use]
     pub fn now(pid: u32) -> Option<Known> {
         Some(Known {
@@ -37,7 +38,7 @@ impl Known {
         })
     }
 
-    /// The living process that a pid file of the supervisor names.
+    /// Returns the process in one of the supervisor's pid files, if it is still running.
     #[must_use]
     pub fn from_file(path: &Path) -> Option<Known> {
         let text = fs::read_to_string(path).ok()?;
@@ -49,13 +50,13 @@ impl Known {
         known.is_alive().then_some(known)
     }
 
-    /// Whether it still runs.
+    /// Whether the process is still running.
     #[must_use]
     pub fn is_alive(self) -> bool {
         Known::now(self.pid) == Some(self)
     }
 
-    /// Seconds since it was started.
+    /// Seconds since the process started.
     #[must_use]
     pub fn age_s(self) -> Option<u64> {
         let uptime = fs::read_to_string("/proc/uptime").ok()?;
@@ -63,7 +64,7 @@ impl Known {
         Some(up.saturating_sub(ticks(self.start)).as_secs())
     }
 
-    /// When it was started, in seconds since 1970.
+    /// When the process started, in seconds since 1970.
     pub(crate) fn start_time_s(self) -> Option<u64> {
         let stat = fs::read_to_string("/proc/stat").ok()?;
         let boot: u64 = stat
@@ -74,7 +75,6 @@ impl Known {
         Some(boot + ticks(self.start).as_secs())
     }
 
-    /// Memory that it keeps in RAM, in bytes.
     #[must_use]
     pub fn resident_bytes(self) -> Option<u64> {
         let status = fs::read_to_string(format!("/proc/{}/status", self.pid)).ok()?;
@@ -82,7 +82,7 @@ impl Known {
         Some(line.split_whitespace().nth(1)?.parse::<u64>().ok()? << 10)
     }
 
-    /// User and system time.
+    /// The sum of user and system CPU time.
     pub(crate) fn cpu_time(self) -> Option<Duration> {
         Some(ticks(stat(self.pid, 14)? + stat(self.pid, 15)?))
     }
@@ -91,7 +91,7 @@ impl Known {
         Some(fs::read_dir(format!("/proc/{}/fd", self.pid)).ok()?.count())
     }
 
-    /// Sends it a signal, if it still runs.
+    /// Sends a signal to the process if it is still running.
     #[cfg(unix)]
     pub fn signal(self, signal: nix::sys::signal::Signal) {
         if self.is_alive()

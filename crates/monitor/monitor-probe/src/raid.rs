@@ -1,4 +1,4 @@
-//! The machine's software RAID arrays that have lost a disk.
+//! Finds the machine's software RAID arrays that have lost a disk.
 
 use std::fs;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! Asks Chainfire members and FlareDB stores how slow their disks are.
+//! Fetches the disk sync latencies of Chainfire members and FlareDB stores.
 
 use std::path::Path;
 
@@ -12,7 +12,7 @@ use crate::http::NO_QUERY;
 use crate::node::READY_TIMEOUT;
 
 impl Probe {
-    /// Also of stores that are not ready, since the disk may be the reason.
+    /// Queries every store, including those that are not ready, because a slow disk may be the reason.
     pub(crate) async fn sync_latencies(&self, processes: &[Process]) -> Vec<SyncLatency> {
         let stores = processes
             .iter()
@@ -45,11 +45,12 @@ const fn device(_: &Path) -> Option<String> {
     None
 }
 
-/// `None` for file systems without a block device of their own, such as ZFS.
+/// Returns the name of the block device that holds `directory`. Returns `None` for file systems without a
+/// block device of their own, such as ZFS.
 #[cfg(target_os = "linux")]
 fn device(directory: &Path) -> Option<String> {
     let number = std::os::unix::fs::MetadataExt::dev(&std::fs::metadata(directory).ok()?);
-    // Linux's encoding of device numbers.
+    // Decode Linux's device number format.
     let major = (number >> 8) & 0xfff;
     let minor = (number & 0xff) | ((number >> 12) & 0xf_ff00);
     let link = std::fs::read_link(format!("/sys/dev/block/{major}:{minor}")).ok()?;

@@ -1,4 +1,8 @@
-//! Who may read health and metrics. These matter most when Chainfire has no quorum, and then only the last known policy can be checked.
+//! Authorizes reads of health and metrics.
+//!
+//! These are needed most when Chainfire has no quorum, and then the authorization policy cannot be refreshed.
+//! A credential that recently passed a check is therefore still accepted, as long as the last known policy
+//! allows it.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -14,20 +18,24 @@ use sha2::{Digest, Sha256};
 
 use crate::app::App;
 
-/// How long after its last check a credential is accepted without a current policy.
+/// How long after its last successful check a credential is accepted without a current policy.
 const GRACE_S: u64 = 24 * 3600;
 const ACTION: &str = "cluster.health.get";
 const MAX_CREDENTIALS: usize = 1024;
 
-/// The digest of a bearer token, and the address that it came from: a grant may depend on that.
+/// The digest of a bearer token, and its source address, on which a grant may depend.
 type Credential = ([u8; 32], Option<IpAddr>);
 
-/// The credentials that passed their last check, each with its caller and the end of its grace period.
+/// The credentials that passed their last check, each with its actor and the end of its grace period.
 #[derive(Debug, Default)]
 pub(crate) struct Accepted(Mutex<HashMap<Credential, (Actor, u64)>>);
 
 impl Accepted {
-    /// Records the result of a check and decides.
+    /// Decides a request from `check`, the result of the regular authorization.
+    ///
+    /// A success caches the credential, though never beyond its expiry. If the check was unavailable, a
+    /// cached credential is checked against the last known revocations and policy. Any other error evicts the
+    /// credential, so that one that was rejected cannot be used in a later outage.
     fn decide(
         &self,
         authorizer: &Authorizer,
@@ -67,7 +75,7 @@ impl Accepted {
     }
 }
 
-/// A caller with the permission `cluster.health.get`.
+/// Extractor that requires the permission `cluster.health.get`.
 pub(crate) struct HealthReader;
 
 impl FromRequestParts<App> for HealthReader {
@@ -131,7 +139,7 @@ mod tests {
         world.revoke_api_key(accept(5, GRACE_S));
         assert!(!decide(3, Err(ErrorKind::Unauthenticated), 1));
         assert!(in_outage(1, 999) && in_outage(2, 999));
-        assert!(!in_outage(3, 999), "refused since");
+        assert!(!in_outage(3, 999), "rejected after it was accepted");
         assert!(!in_outage(4, 999), "never seen");
         assert!(!in_outage(5, 999), "revoked after its last use");
         assert!(!in_outage(2, 1000), "expired");
@@ -145,7 +153,8 @@ mod tests {
         Err(ApiError::new(ErrorKind::Unavailable, ""))
     }
 
-    /// A user who may read the cluster's health, with an access token.
+    /// Grants `user` a role that may read the cluster's health, and authenticates the user with an access
+    /// token.
     fn viewer(world: &TestWorld, user: hearth_types::PrincipalId) -> Actor {
         world.bind(user, Role::Viewer, Node::Root);
         let token = world.token(user).unwrap();

@@ -39,7 +39,7 @@ pub(crate) fn api() -> Api<App> {
     .timestamp("checked_ms", TimeUnit::Milliseconds, "checked_at")
 }
 
-/// The OpenAPI document, as it is committed in `openapi/monitor.json`.
+/// Returns the OpenAPI document that is committed as `openapi/monitor.json`.
 #[must_use]
 pub fn openapi_json() -> String {
     api().into_document_text()
@@ -159,7 +159,8 @@ async fn get_support_bundle(ctx: OpContext, State(app): State<App>) -> Result<Re
 #[schema(value_type = String, format = Binary)]
 struct Archive(Vec<u8>);
 
-/// Prometheus asks for OpenMetrics by name. Browsers and generated clients know it only as plain text.
+/// Builds a metrics response. Prometheus requests the OpenMetrics content type explicitly. Browsers and
+/// generated clients do not know that type, so they get plain text.
 fn open_metrics(request: &HeaderMap, text: String) -> Response {
     let accept = request
         .get(header::ACCEPT)

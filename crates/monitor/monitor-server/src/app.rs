@@ -54,7 +54,8 @@ impl App {
         Ok(self.health.run(Box::pin(probe.health())).await)
     }
 
-    /// Finds what does not respond, also while a diagnosis waits for it.
+    /// Runs a liveness check. It is independent of `health`, so it also completes while a diagnosis waits for
+    /// a hung process.
     pub(crate) async fn liveness(&self) -> Result<Arc<LivenessReport>, ApiError> {
         let probe = self.node.probe()?;
         Ok(self.liveness.run(Box::pin(probe.liveness())).await)

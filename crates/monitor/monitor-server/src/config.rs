@@ -7,7 +7,7 @@ use chainfire_client::ClientConfig;
 use hearth_service::config::{ServiceConfig, TlsConfig};
 use serde::{Deserialize, Serialize};
 
-/// `hearthd monitor --config FILE`.
+/// The configuration file of `hearthd monitor --config FILE`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
@@ -15,13 +15,13 @@ pub struct Config {
     pub service: ServiceConfig,
     /// The process's certificate.
     pub tls: TlsConfig,
-    /// Where Chainfire is.
+    /// The connection to Chainfire.
     pub chainfire_client: ClientConfig,
-    /// The monitor.
+    /// The monitor's own settings.
     pub monitor: Monitor,
 }
 
-/// `[monitor]`.
+/// The `[monitor]` table.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Monitor {

@@ -1,15 +1,16 @@
-//! The monitor (`hearthd monitor`): the cluster's health, logs and support bundles over REST, and every process's
-//! metrics for Prometheus. It also sends notifications.
-//! On a compute-only node, `hearthd node-monitor` serves only the other monitors.
+//! The monitor (`hearthd monitor`). It serves the cluster's health, logs and support bundles over REST,
+//! exposes every process's metrics to Prometheus, and sends notifications. On a compute-only node, `hearthd
+//! node-monitor` serves only the other monitors.
 //!
-//! What it does not know: how facts are gathered (`monitor-probe`) or judged (`monitor-core`).
+//! This crate does not know how facts are gathered (`monitor-probe`) or diagnosed (`monitor-core`).
 //!
 //! Entry points: [`Config`], [`run`]; [`node`] for compute-only nodes; [`openapi_json`].
 //!
 //! Invariants:
-//! - it is ready and reports to other monitors whatever state the rest of the cluster is in;
-//! - only `service/monitor` reads a node's facts and logs without a user's permission;
-//! - without a current policy, only health and metrics are served, and only to credentials that were accepted before.
+//! - the monitor is ready and responds to other monitors regardless of the state of the rest of the cluster;
+//! - only `service/monitor` may read a node's facts and logs without a user's permission;
+//! - without a current authorization policy, only health and metrics are served, and only to credentials that
+//!   were accepted earlier.
 
 mod access;
 mod api;

@@ -1,4 +1,5 @@
-//! `hearthd node-monitor`: reports a compute-only node to the control plane's monitors, with the node's own identity.
+//! `hearthd node-monitor`: reports on a compute-only node to the control plane's monitors, using the node's
+//! own certificate.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -21,11 +22,11 @@ pub struct Config {
     pub service: ServiceConfig,
     /// The node's certificate.
     pub tls: TlsConfig,
-    /// The node monitor.
+    /// The node monitor's own settings.
     pub node_monitor: NodeMonitor,
 }
 
-/// `[node_monitor]`.
+/// The `[node_monitor]` table.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NodeMonitor {
@@ -35,10 +36,7 @@ pub struct NodeMonitor {
     pub node_dir: PathBuf,
 }
 
-/// Starts the node monitor in the task group and returns once it listens.
-///
-/// # Errors
-/// [`ServerError`] when it cannot start.
+/// Starts the node monitor in the task group, and returns once it is listening.
 pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
     Box::pin(async move {
         let listener = Listener::bind_with(config.node_monitor.listen, config.service.address).await?;

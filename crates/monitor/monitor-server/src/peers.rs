@@ -1,4 +1,4 @@
-//! What a node serves to the monitors of the control plane.
+//! The internal routes that a node serves to the monitors of the control plane.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -18,7 +18,7 @@ use monitor_probe::{Http, Probe, ProbeError, paths};
 
 const MONITOR_IDENTITY: &str = "service/monitor";
 
-/// The node that this process monitors. Clones share the connections.
+/// The node that this process monitors. Clones share the connection pool.
 #[derive(Clone, Debug)]
 pub(crate) struct Node {
     data: PathBuf,
@@ -33,7 +33,7 @@ impl Node {
         }
     }
 
-    /// With the node spec as it is now.
+    /// Creates a probe. The node spec is read on each call, so that changes take effect without a restart.
     pub(crate) fn probe(&self) -> Result<Probe, ApiError> {
         Probe::with(&self.data, self.http.clone())
             .map_err(|error| ApiError::internal("reading the node spec", error))
@@ -48,7 +48,7 @@ pub(crate) fn api_error(error: ProbeError) -> ApiError {
     ApiError::new(kind, error.to_string())
 }
 
-/// The probe, for a request from a monitor.
+/// Extractor that requires a monitor's client certificate and provides a probe.
 pub(crate) struct ForMonitor(Probe);
 
 impl FromRequestParts<Node> for ForMonitor {
@@ -65,7 +65,7 @@ impl FromRequestParts<Node> for ForMonitor {
     }
 }
 
-/// These routes, and the probes of every server.
+/// Builds the router for the internal routes and the standard health endpoints.
 pub(crate) fn router(node: Node, name: &str) -> Router {
     let health = Health::new(name);
     health.ready();

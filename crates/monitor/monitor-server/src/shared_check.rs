@@ -1,11 +1,12 @@
-//! A check whose result concurrent requests share.
+//! Lets concurrent requests share the result of one check.
 
 use std::sync::Arc;
 use std::time::Instant;
 
 use tokio::sync::Mutex;
 
-/// The last result and when its check ended. The lock is held during a check.
+/// Holds the last result and the time at which its check finished. The lock is held during a check, so
+/// concurrent callers wait and then reuse the result.
 #[derive(Debug)]
 pub(crate) struct SharedCheck<T>(Mutex<Option<(Instant, Arc<T>)>>);
 
@@ -16,7 +17,8 @@ impl<T> Default for SharedCheck<T> {
 }
 
 impl<T: Send + Sync> SharedCheck<T> {
-    /// The result of a check that ends after this call began.
+    /// Returns the result of a check that finished after this call began. Runs `check` only if there is no
+    /// such result.
     pub(crate) async fn run(&self, check: impl Future<Output = T> + Send) -> Arc<T> {
         let asked = Instant::now();
         let mut last = self.0.lock().await;

@@ -1,4 +1,4 @@
-//! From a configuration to a running monitor.
+//! Starts the monitor from its configuration.
 
 use std::time::Duration;
 
@@ -16,10 +16,10 @@ use crate::notifications::{self, Notifier};
 use crate::peers::{self, Node};
 use crate::{Config, api};
 
-/// How often the list of machines is saved for the time when Chainfire is down.
+/// Interval for refreshing the cached list of machines, which is used while Chainfire is down.
 const MEMBERS_PERIOD: Duration = Duration::from_secs(10);
 
-/// Why a monitor cannot start.
+/// An error in starting a monitor.
 #[derive(Debug, thiserror::Error)]
 pub enum ServerError {
     /// The certificate cannot be used.
@@ -36,10 +36,7 @@ pub enum ServerError {
     Authorizer(#[from] StartError),
 }
 
-/// Starts the monitor in the task group and returns once it listens.
-///
-/// # Errors
-/// [`ServerError`] when it cannot start.
+/// Starts the monitor in the task group, and returns once it is listening.
 pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
     Box::pin(async move {
         let own = config.monitor;
@@ -64,7 +61,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
             RequestStore::new(&chainfire, "/aegis/monitor/v1/requests/", &tasks, move |parts| {
                 callers.caller_scope(parts)
             });
-        // The monitor must also start without the key, to report that it is missing.
+        // The monitor must start even without the seal key, so that it can report the key as missing.
         if let Ok(sealer) = notifier.store.sealer() {
             requests = requests.sealed(&sealer.derive_key("monitor requests"));
         }

@@ -17,7 +17,7 @@ pub(crate) struct ScrapeTargetGroup {
     labels: BTreeMap<String, String>,
 }
 
-/// One target for each process, and one for the health of the cluster on each control-plane node.
+/// Returns one scrape target for each process, and one for the cluster's health on each control-plane node.
 pub(crate) async fn all(probe: &Probe) -> Vec<ScrapeTargetGroup> {
     let members = probe.members().await;
     let relay = probe.relay(&members).await;

@@ -1,4 +1,4 @@
-//! A machine stays while it may have the only copy of an image.
+//! Tests that a node is not removed while it may hold the only copy of an image.
 
 use std::path::Path;
 use std::time::SystemTime;
@@ -15,7 +15,7 @@ use tokio::net::TcpSocket;
 
 use super::*;
 
-/// The last machine is the one that leaves.
+/// Addresses of three nodes. The last one is being evacuated.
 fn hosts() -> [IpAddr; 3] {
     [1, 2, 3].map(|number| IpAddr::from([127, 0, 77, number]))
 }
@@ -37,7 +37,8 @@ fn identity(directory: &Path) -> Identity {
     Identity::load(&TlsConfig { ca, cert, key }).unwrap()
 }
 
-/// Serves the missing images of each host. `null` is an unreadable report.
+/// Starts a mock health endpoint on each host and returns an evacuation that queries them. `missing[i]` lists
+/// the images that host `i` lacks; `null` makes its report unreadable.
 async fn evacuation_with(missing: &Value, identity: &Identity, tasks: &Tasks) -> Evacuation {
     let mut port = 0;
     for (index, host) in hosts().into_iter().enumerate() {
@@ -83,7 +84,7 @@ async fn each_image_of_a_running_machine_must_be_reported_on_another() {
         assert_eq!(error.map(|error| error.kind), refusal, "{missing}");
     }
 
-    // A socket that does not listen refuses connections, like a machine that is down.
+    // The check is skipped for a node that is down. A socket that is bound but not listening simulates that.
     let mut evacuation = evacuation_with(&json!([["a"], ["a"], []]), &identity, &tasks).await;
     let closed = TcpSocket::new_v4().unwrap();
     closed.bind(SocketAddr::new(evacuation.address, 0)).unwrap();

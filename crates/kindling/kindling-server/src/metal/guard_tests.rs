@@ -1,4 +1,5 @@
-//! An order to overwrite a machine's disks is neither lost to nor revived by a stale record.
+//! Tests the guards on operations that overwrite a machine's disks. A stale record must neither undo nor
+//! revive an approval or a wipe.
 
 use kindling_client::metal::{Disk, Facts, LogEntry, Mac, Outcome, Step};
 use serde_json::json;
@@ -33,7 +34,8 @@ async fn an_order_needs_the_current_record_and_holds_only_in_its_own_cluster() {
     assert!(store.forget_metal(&machine, revision).await.unwrap());
 }
 
-/// A machine with data on the disks `A` and `B`, whose installation has begun to write `A`.
+/// Returns a record in `stage` for a machine with data on disks `A` and `B`, whose installer has started to
+/// write to `A`.
 fn begun(stage: &str) -> MetalRecord {
     let disk = |serial: &str| Disk {
         name: "sda".into(),

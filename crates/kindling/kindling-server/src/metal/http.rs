@@ -94,7 +94,7 @@ async fn show_metal(
     Path(path): Path<MachinePath>,
 ) -> Result<([(HeaderName, HeaderValue); 1], Json<MetalMachine>), ApiError> {
     let machine = app.show_metal(&ctx, path.machine).await?;
-    // Without the times, which change while a machine waits.
+    // The ETag excludes timestamps, because they change while a machine waits for approval.
     let etag = etag_of(&(
         machine.state,
         &machine.node,

@@ -1,8 +1,10 @@
-//! Machines that have no system yet: found when they start from the network, approved by people, installed by
-//! `kindling-installer`, which asks here what to do and says here how far it is.
+//! Bare-metal provisioning. A machine is discovered when it boots from the network, is approved by an
+//! administrator, and is then installed by `kindling-installer`, which polls this server for its next action
+//! and reports its progress.
 //!
-//! Whom a machine is, is known by its MAC address, which anybody on its link can claim. So the machine makes a secret when
-//! it starts, and what is approved goes to whoever shows the same secret again.
+//! A machine is identified by its MAC address, which any host on the same link can spoof. The installer
+//! therefore generates a secret at boot, and an approval applies only to the caller that presents the same
+//! secret again.
 
 #[cfg(test)]
 mod guard_tests;
@@ -36,30 +38,34 @@ use crate::record::{Stage as NodeStage, digest};
 use crate::roles::Roles;
 use record::{Answer, MetalRecord, Refusal, Stage};
 
-/// Most machines that are remembered.
+/// Maximum number of registered machines.
 const MAX_MACHINES: usize = 2000;
-/// Most disks of one machine.
+/// Maximum number of disks per machine.
 const MAX_DISKS: usize = 64;
-/// Longest text of a machine about itself, in characters.
+/// Maximum length of a text field in a hardware inventory.
 const MAX_TEXT: usize = 100;
-/// Most that a machine may say about itself, in bytes of JSON.
+/// Maximum size of a machine's hardware inventory, encoded as JSON.
 const MAX_FACTS: usize = 16 << 10;
-/// Most records that hellos change in a second. Anybody may say hello, and the store keeps each change for an hour: so many
-/// of the largest stay below a third of its quota. All machines that wait need 34.
+/// Maximum number of records that registrations may write per second.
+///
+/// Registration is unauthenticated, and Chainfire keeps each revision for an hour. At this rate, records of
+/// the maximum size use less than a third of its quota. `MAX_MACHINES` waiting machines need 34 writes per
+/// second.
 const MAX_HELLOS: u32 = 40;
-/// Longest log of one report, in characters; the end counts.
+/// Maximum length of the log in one report. A longer log is truncated at the start.
 const MAX_LOG: usize = 8000;
-/// Length of a machine's secret, in characters.
+/// Allowed length of a machine's secret, in bytes.
 const SECRET: std::ops::RangeInclusive<usize> = 20..=100;
-/// How long a machine has to start from its disk and join, in seconds.
+/// How long a machine has to boot from its disk and join.
 const TOKEN_TTL_S: u64 = 24 * 3600;
 
-/// Counts the records that hellos change, by the second.
+/// Limits the record writes that registrations cause. Holds the current second and the number of writes
+/// attempted in it.
 #[derive(Debug, Default)]
 pub(crate) struct Pace(Mutex<(u64, u32)>);
 
 impl Pace {
-    /// Whether one more may be changed.
+    /// Counts one write and returns whether it is within the limit.
     fn allows(&self, now_s: u64) -> bool {
         let mut counted = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if counted.0 != now_s {
@@ -70,18 +76,20 @@ impl Pace {
     }
 }
 
-/// Text from a machine, fit for a terminal: anybody may say hello.
+/// Removes control characters other than newlines and keeps the last `most` characters. The text comes from
+/// unauthenticated machines and is later printed on terminals.
 fn plain(text: &str, most: usize) -> String {
     let kept = text.chars().filter(|c| !c.is_control() || *c == '\n');
     let kept: Vec<char> = kept.collect();
     kept.iter().skip(kept.len().saturating_sub(most)).collect()
 }
 
-/// The same on one line.
+/// Like [`plain`], for a single-line inventory field.
 fn word(text: &str) -> String {
     plain(text, MAX_TEXT).replace('\n', " ").trim().to_owned()
 }
 
+/// Returns the inventory with its text sanitized, or an error if it exceeds the size limits.
 fn checked(facts: &Facts) -> Result<Facts, ApiError> {
     if facts.disks.len() > MAX_DISKS {
         return Err(invalid(format!("a machine has at most {MAX_DISKS} disks")));
@@ -142,13 +150,15 @@ impl App {
         })
     }
 
-    /// Whether this node has shown its token: then it is one of the cluster, and its disk is not touched any more.
+    /// Whether `node` has redeemed its join token. From then on it is a cluster member, and its disk must not
+    /// be overwritten.
     async fn has_joined(&self, node: &Name) -> Result<bool, ApiError> {
         let stored = self.store.machine(node).await?;
         Ok(stored.is_some_and(|stored| !matches!(stored.value.stage, NodeStage::Invited { .. })))
     }
 
-    /// The record. A machine whose last word was lost, and which has joined meanwhile, is installed.
+    /// Reads a machine's record. A machine that has joined counts as installed, even if its final report was
+    /// lost.
     async fn metal_record(&self, machine: &Mac) -> Result<Option<Stored<MetalRecord>>, ApiError> {
         let Some(mut stored) = self.store.metal(machine).await? else {
             return Ok(None);
@@ -161,13 +171,13 @@ impl App {
         Ok(Some(stored))
     }
 
-    /// Whether a machine that starts from the network gets the installer's image, or its own disk.
+    /// Whether the machine's next network boot starts the installer instead of the system on its disk.
     pub(crate) async fn starts_installer(&self, machine: &Mac) -> Result<bool, ApiError> {
         let stored = self.metal_record(machine).await?;
         Ok(stored.is_none_or(|stored| stored.value.starts_installer()))
     }
 
-    /// A machine says that it is there, and hears what to do.
+    /// Registers a machine or refreshes its record, and returns the installer's next action.
     async fn register(&self, hello: &Hello, devices: Option<&Devices>) -> Result<Action, ApiError> {
         let netboot = self.netboot()?;
         if !SECRET.contains(&hello.secret.len()) {
@@ -206,7 +216,7 @@ impl App {
         }
     }
 
-    /// A machine says how far it is.
+    /// Records an installer's progress report.
     pub(crate) async fn report(&self, report: &Report) -> Result<(), ApiError> {
         let machine = &report.claim.machine;
         let key = digest(&report.claim.secret);
@@ -233,7 +243,7 @@ impl App {
         }
     }
 
-    /// The token of a machine that installs. An earlier one that it has not used ends.
+    /// Issues the join token for a machine that is being installed. This revokes any earlier, unused token.
     pub(crate) async fn claim_token(&self, claim: &Claim) -> Result<MadeToken, ApiError> {
         let stored = self.metal_record(&claim.machine).await?.ok_or_else(stranger)?;
         let plan = stored.value.claims(&digest(&claim.secret)).ok_or_else(stranger)?;
@@ -329,7 +339,8 @@ impl App {
         Ok(shown)
     }
 
-    /// Takes an approval back, and has the disk erased if something was written to it.
+    /// Withdraws an approval. If the installer has written to the disks, they are erased at the next network
+    /// boot.
     pub(crate) async fn wipe_metal(&self, ctx: &OpContext, machine: Mac) -> Result<MetalMachine, ApiError> {
         ctx.check("vmc.node.update", &ResourceRef::Root)?;
         self.end_token(&machine).await?;
@@ -338,7 +349,7 @@ impl App {
         Ok(shown)
     }
 
-    /// Refuses for a machine that is a node of the cluster.
+    /// Fails if the machine is unknown or has joined the cluster.
     async fn is_out(&self, machine: &Mac) -> Result<(), ApiError> {
         let stored = self.store.metal(machine).await?;
         let stored = stored.ok_or_else(|| unknown(machine))?;
@@ -352,8 +363,8 @@ impl App {
         Ok(())
     }
 
-    /// Ends the token with which the machine would still join: no node's disk may be one that is to be erased. Refuses when it
-    /// has joined.
+    /// Revokes the machine's unused join token, so that it cannot join with a disk that is about to be
+    /// erased. Fails if the machine has already joined.
     async fn end_token(&self, machine: &Mac) -> Result<(), ApiError> {
         let mut retry = Retry::new();
         loop {
@@ -366,7 +377,8 @@ impl App {
             let Some(invited) = self.store.machine(&plan.node).await? else {
                 return Ok(());
             };
-            // Whoever joins in this moment changes the record: then it is looked at again.
+            // The removal is conditional on the record's revision. A concurrent join changes the record, so
+            // the removal fails and the next attempt sees that the machine has joined.
             let unused = matches!(invited.value.stage, NodeStage::Invited { .. });
             if unused && self.store.remove(&plan.node, &invited).await? {
                 return Ok(());
@@ -374,6 +386,8 @@ impl App {
         }
     }
 
+    /// Applies `change` to the machine's record with compare-and-swap, retrying on conflict. The current
+    /// cluster ID is stored with the change, so that it can be withdrawn after a restore of Chainfire.
     async fn change_metal(
         &self,
         machine: Mac,

@@ -1,5 +1,6 @@
-//! The plain HTTP listener that machines without a system start from: a script for each, and the files that they name.
-//! It takes nothing in, and what it gives out is the same for everybody but for the script.
+//! The plain HTTP server for network boot. It serves an iPXE script for each machine, and the boot artifacts.
+//!
+//! The server is read-only, and only the script differs between machines.
 
 use std::io::SeekFrom;
 use std::net::SocketAddr;
@@ -31,18 +32,16 @@ use tokio_util::io::ReaderStream;
 use super::script::{self, Installer};
 use crate::app::App;
 
-/// Connections at once; further ones wait in the kernel's queue.
+/// Maximum number of concurrent connections. Further ones wait in the kernel's accept queue.
 const MAX_CONNECTIONS: usize = 256;
-/// Longest time that a machine may take for its headers.
+/// Timeout for reading the headers of a request.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
-/// Longest wait for the store: a machine that is a node already must come up without it.
+/// Timeout for reading a machine's record. An installed node must be able to boot while Chainfire is down.
 const STORE_LIMIT: Duration = Duration::from_secs(5);
-/// Pause after a failed accept, so that a lack of file descriptors does not spin.
+/// Delay after a failed accept, which avoids a busy loop when file descriptors run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-/// Bytes of a file that are read at once.
 const PIECE: usize = 256 << 10;
 
-/// The bound port.
 #[derive(Debug)]
 pub(crate) struct Entrance(TcpListener);
 
@@ -52,7 +51,8 @@ impl Entrance {
         bound.map(Self).map_err(|source| BindError { address, source })
     }
 
-    /// Serves until the group stops; what is on its way then is cut, and machines ask for the rest.
+    /// Serves until `tasks` is stopped. Transfers in progress are then aborted, and clients request the
+    /// remaining range.
     pub(crate) async fn serve(self, app: App, tasks: Tasks) {
         let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
         let router = router(app);
@@ -93,7 +93,7 @@ async fn converse(stream: TcpStream, router: Router) {
         .timer(TokioTimer::new())
         .header_read_timeout(HEADER_TIMEOUT);
     let connection = server.serve_connection(TokioIo::new(stream), TowerToHyperService::new(router));
-    // How it ends is the client's doing.
+    // Connection errors are caused by the client, so they are only logged at debug level.
     if let Err(error) = connection.await {
         tracing::debug!(%error, "connection ended");
     }
@@ -115,14 +115,15 @@ async fn chain(State(app): State<App>) -> Result<String, ApiError> {
     Ok(script::chain(&base(&app)?))
 }
 
-/// The script of one machine. Whatever is in the way, it starts from its disk.
+/// Returns the iPXE script for one machine. If the MAC address is invalid or the record cannot be read, the
+/// script boots from the local disk.
 async fn boot(State(app): State<App>, Path(machine): Path<String>) -> Result<String, ApiError> {
     let Ok(machine) = machine.parse() else {
         return Ok(script::LOCAL.to_owned());
     };
     let looked = tokio::time::timeout(STORE_LIMIT, app.starts_installer(&machine)).await;
-    let installer = match looked {
-        Ok(Ok(installer)) => installer,
+    let starts_installer = match looked {
+        Ok(Ok(starts_installer)) => starts_installer,
         Ok(Err(error)) => {
             tracing::warn!(%machine, %error, "cannot read the machine's record; booting it from its disk");
             false
@@ -132,7 +133,7 @@ async fn boot(State(app): State<App>, Path(machine): Path<String>) -> Result<Str
             false
         }
     };
-    if !installer {
+    if !starts_installer {
         return Ok(script::LOCAL.to_owned());
     }
     let installer = Installer {
@@ -146,7 +147,7 @@ async fn boot(State(app): State<App>, Path(machine): Path<String>) -> Result<Str
     Ok(installer.script())
 }
 
-/// A file of the manifest, or a part of it.
+/// Serves a boot artifact, the manifest or its signature. Supports a single byte range.
 async fn artifact(
     State(app): State<App>,
     Path(name): Path<String>,
@@ -192,7 +193,7 @@ async fn artifact(
     Ok(response)
 }
 
-/// What a `Range` header asks for.
+/// The part of a file that a `Range` header selects.
 #[derive(Debug, PartialEq, Eq)]
 enum Asked {
     All,
@@ -200,7 +201,8 @@ enum Asked {
     Nothing,
 }
 
-/// RFC 9110 section 14.2: a header that is not understood, or asks for several parts, is passed over.
+/// Parses a `Range` header for a file of `size` bytes. A malformed or multi-range header is ignored, as RFC
+/// 9110 section 14.2 permits.
 fn asked(range: &str, size: u64) -> Asked {
     let Some((first, last)) = range
         .strip_prefix("bytes=")

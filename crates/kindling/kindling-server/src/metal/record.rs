@@ -1,4 +1,4 @@
-//! What is kept of a machine that has no system yet, and what it is told to do. Pure.
+//! The stored record of a bare-metal machine, and its provisioning state machine. This module does no I/O.
 //!
 //! ```text
 //!                        ┌── another secret ──> doubted
@@ -25,52 +25,56 @@ use crate::roles::Roles;
 
 /// The version that is written. Versions 1 and 2 lack an approval's roles or layout.
 pub(super) const VERSION: u32 = 3;
-/// How often at most it is noted that a machine was heard of.
+/// Minimum interval between updates of `seen_s`, so that a polling machine does not cause a write on every
+/// request.
 const SEEN_STEP_S: u64 = 60;
 
-/// A machine.
+/// The provisioning state and hardware inventory of one machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MetalRecord {
     v: u32,
-    /// SHA-256, in hex, of the secret that the machine made when it started from the network. None: it is not waiting, and
-    /// whoever comes next with its address is it.
+    /// Hex SHA-256 of the secret that the installer generated at its last network boot. `None` if no
+    /// installer is waiting; the next caller with this MAC address is then accepted as the machine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     key: Option<String>,
     facts: Facts,
-    /// None: its installer cannot apply a layout.
+    /// `None` if the machine's installer cannot apply a layout.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) devices: Option<Devices>,
     pub(crate) stage: Stage,
     seen_s: u64,
-    /// Its last report; the number says how many there were.
+    /// The latest report. Its sequence number is also the total number of reports.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     last: Option<LogEntry>,
-    /// Chainfire's cluster ID at the last approval or wipe. A restore changes that ID. Older builds do not record it.
+    /// Chainfire's cluster ID at the last approval or wipe. A restore changes that ID. Older builds do not
+    /// record it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) ordered_in: Option<u64>,
 }
 
-/// How far it is.
+/// The provisioning stage. See the diagram in the module documentation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Stage {
     Discovered,
     Approved(Plan),
+    /// A caller presented a different secret after the approval. The machine must be approved again.
     Doubted(Plan),
     Installing(Plan),
     Installed(Plan),
     Erasing(Plan),
 }
 
-/// What was approved.
+/// The installation that an administrator approved.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Plan {
     pub(crate) node: Name,
-    /// Serial number of the disk.
+    /// Serial number of the system disk.
     pub(crate) disk: String,
-    /// Whoever approved it said that what the disk holds may go.
+    /// Whether the approval allows existing data on the disks to be overwritten.
     wipe: bool,
-    /// The installation has written to the disk: what it holds is of no use to anybody.
+    /// Whether the installer has started to write to the disks, in which case their previous contents are
+    /// already lost.
     begun: bool,
     #[serde(default, skip_serializing_if = "Roles::is_all")]
     pub(crate) roles: Roles,
@@ -79,7 +83,7 @@ pub(crate) struct Plan {
 }
 
 impl Plan {
-    /// Whether the disk may hold something.
+    /// Whether the installer may overwrite disks that are not empty.
     pub(crate) const fn may_wipe(&self) -> bool {
         self.wipe || self.begun
     }
@@ -89,16 +93,18 @@ impl Plan {
     }
 }
 
-/// What a machine is told.
+/// What a machine must do next.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Answer {
     Wait,
+    /// Exit the installer and leave the disks untouched.
     Leave,
+    /// Erase the disks with these serial numbers.
     Erase(Vec<String>),
     Install(Plan),
 }
 
-/// Why a machine is not changed.
+/// The reason why an approval or wipe is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Refusal {
     #[error("installation is in progress")]
@@ -126,7 +132,7 @@ pub(crate) enum Refusal {
 }
 
 impl Refusal {
-    /// What to do about it.
+    /// Tells the user how to resolve the error.
     pub(crate) const fn hint(&self) -> &'static str {
         match self {
             Self::Installing => {
@@ -162,7 +168,7 @@ fn names(disks: &[Disk]) -> String {
 }
 
 impl MetalRecord {
-    /// A machine that was never seen before.
+    /// Creates the record of a newly discovered machine.
     pub(crate) const fn new(facts: Facts, now_s: u64) -> Self {
         Self {
             v: VERSION,
@@ -176,11 +182,12 @@ impl MetalRecord {
         }
     }
 
-    /// Withdraws an approval or wipe that a restore of Chainfire has brought back. It may have been carried out after the backup, and
-    /// would now overwrite a node that is in use.
+    /// Withdraws an approval or wipe that a restore of Chainfire has brought back. It may have been carried
+    /// out after the backup, and would now overwrite a node that is in use.
     pub(crate) fn withdraw_stale_order(&mut self, cluster_id: u64) {
         if self.ordered_in.is_some_and(|id| id != cluster_id) {
-            // A machine that was to be erased does not get its name back, which another one may have by now.
+            // A machine in `Erasing` becomes `Discovered` and does not get its node name back, because
+            // another machine may have that name by now.
             *self = self.at(self
                 .may_have_joined()
                 .cloned()
@@ -188,10 +195,12 @@ impl MetalRecord {
         }
     }
 
-    /// What becomes of it when a machine with its address says hello, and what that machine is told.
+    /// Handles a registration from this MAC address. Returns the updated record and the machine's next
+    /// action.
     pub(crate) fn greet(&self, key: &str, facts: Facts, now_s: u64) -> (Self, Answer) {
         let stage = match &self.stage {
-            // Approved is who was seen, and nobody else.
+            // An approval applies only to the machine that was waiting. A different secret may mean a
+            // different machine.
             Stage::Approved(plan) | Stage::Installing(plan) if !self.is(key) => Stage::Doubted(plan.clone()),
             stage => stage.clone(),
         };
@@ -203,7 +212,8 @@ impl MetalRecord {
             Stage::Erasing(plan) => Answer::Erase(plan.disks()),
         };
         let next = Self {
-            // Whoever leaves forgets its secret.
+            // A machine that exits the installer loses its secret, so there is no digest to compare with
+            // later.
             key: (answer != Answer::Leave).then(|| key.to_owned()),
             facts,
             seen_s: if now_s < self.seen_s.saturating_add(SEEN_STEP_S) {
@@ -216,22 +226,23 @@ impl MetalRecord {
         (next, answer)
     }
 
-    /// Whether the secret with this digest is its own.
+    /// Whether `key` matches the stored digest. Any secret is accepted if none is stored.
     fn is(&self, key: &str) -> bool {
         self.key.as_deref().is_none_or(|known| known == key)
     }
 
-    /// Whether it starts the image that the installer is in, or its own disk.
+    /// Whether the machine's next network boot starts the installer instead of the system on its disk.
     pub(crate) fn starts_installer(&self) -> bool {
         match &self.stage {
-            // It was recorded, and is somebody's: it is left alone.
+            // A discovered machine with data on a disk may be in use, so it boots its own system.
             Stage::Discovered => !self.facts.disks.iter().any(|disk| disk.in_use),
             Stage::Installed(_) => false,
             Stage::Approved(_) | Stage::Doubted(_) | Stage::Installing(_) | Stage::Erasing(_) => true,
         }
     }
 
-    /// Has it installed.
+    /// Approves the machine for installation. A disk that holds data is accepted only if the request allows
+    /// wiping it, or if the current approval has already written to the same set of disks.
     pub(crate) fn approve(
         &self,
         machine: &Mac,
@@ -243,7 +254,8 @@ impl MetalRecord {
             return Err(Refusal::Fingerprint);
         }
         let before = match &self.stage {
-            // Who is doubted may be another machine: what the first has done lets nothing of this one's disk go.
+            // A doubted machine may not be the one that was approved earlier, so the earlier installation's
+            // progress must not authorize overwriting its disks.
             Stage::Discovered | Stage::Doubted(_) => None,
             Stage::Approved(plan) => Some(plan),
             Stage::Installing(_) => return Err(Refusal::Installing),
@@ -278,6 +290,7 @@ impl MetalRecord {
         })))
     }
 
+    /// Returns the usable disk with this serial number, or the only usable disk if `serial` is `None`.
     fn disk(&self, serial: Option<&str>) -> Result<&Disk, Refusal> {
         let mut usable = self.facts.disks.clone();
         usable.retain(|disk| !disk.serial.is_empty() && disk.size_bytes >= MIN_DISK_BYTES);
@@ -296,7 +309,7 @@ impl MetalRecord {
             })
     }
 
-    /// Takes the approval back. A disk that was written to is erased.
+    /// Withdraws the approval, and schedules an erase if the installer has written to the disks.
     pub(crate) fn wipe(&self) -> Result<Self, Refusal> {
         let plan = self.plan().ok_or(Refusal::Discovered)?;
         Ok(self.at(if plan.begun {
@@ -306,7 +319,8 @@ impl MetalRecord {
         }))
     }
 
-    /// The plan that a machine with this secret may have a token for: it has begun to write, and may join from then on.
+    /// Returns the plan if the caller with this secret may claim a join token, which is allowed only after
+    /// the installer has started to write to the disks.
     pub(crate) fn claims(&self, key: &str) -> Option<&Plan> {
         match &self.stage {
             Stage::Installing(plan) if plan.begun && self.is(key) => Some(plan),
@@ -314,7 +328,8 @@ impl MetalRecord {
         }
     }
 
-    /// What becomes of it by a report: none when it does not count any more, or is not its own.
+    /// Applies a progress report. Returns `None` if the secret does not match or the report is not valid in
+    /// the current stage.
     pub(crate) fn report(&self, key: &str, mut entry: LogEntry) -> Option<Self> {
         if !self.is(key) {
             return None;
@@ -338,7 +353,7 @@ impl MetalRecord {
         })
     }
 
-    /// What was approved for it, if anything was.
+    /// The approved plan, if any.
     const fn plan(&self) -> Option<&Plan> {
         match &self.stage {
             Stage::Discovered => None,
@@ -350,13 +365,13 @@ impl MetalRecord {
         }
     }
 
-    /// The node that it becomes or is: no other machine is to become the same.
+    /// The node name that is reserved for this machine. No other machine may be approved with the same name.
     pub(crate) fn node(&self) -> Option<&Name> {
         let plan = self.plan().filter(|_| !matches!(self.stage, Stage::Erasing(_)));
         plan.map(|plan| &plan.node)
     }
 
-    /// The static address of that node.
+    /// The static address that is reserved for this machine.
     pub(crate) fn address(&self) -> Option<Ipv4Addr> {
         self.node().and(self.plan())?.layout.ip()
     }
@@ -374,7 +389,8 @@ impl MetalRecord {
         self.last.as_ref()
     }
 
-    /// The plan by which it became a node, if it has got so far that it may have joined.
+    /// Returns the plan if the installation has progressed far enough that the machine may have joined the
+    /// cluster.
     pub(crate) const fn may_have_joined(&self) -> Option<&Plan> {
         match &self.stage {
             Stage::Installing(plan) | Stage::Doubted(plan) if plan.begun => Some(plan),
@@ -383,7 +399,7 @@ impl MetalRecord {
         }
     }
 
-    /// The same machine, further on.
+    /// Returns a copy of the record in `stage`, with the current format version.
     pub(crate) fn at(&self, stage: Stage) -> Self {
         Self {
             v: VERSION,
@@ -392,7 +408,7 @@ impl MetalRecord {
         }
     }
 
-    /// As people see it.
+    /// Converts the record to its API representation.
     pub(crate) fn shown(self, machine: Mac, joined: bool) -> MetalMachine {
         let state = match &self.stage {
             _ if joined => MetalState::Joined,
@@ -459,7 +475,7 @@ mod tests {
         }
     }
 
-    /// A machine that waits with the secret `k`.
+    /// Returns the record of a machine that waits for approval with the secret digest `k`.
     fn waiting(disks: &[Disk]) -> MetalRecord {
         let (record, answer) = MetalRecord::new(facts(disks), 1).greet("k", facts(disks), 1);
         assert_eq!(answer, Answer::Wait);
@@ -479,17 +495,23 @@ mod tests {
             panic!("{answer:?}")
         };
         assert!(plan.disk == "A" && !plan.may_wipe());
-        assert!(approved.claims("k").is_none(), "no token before it has begun");
+        assert!(
+            approved.claims("k").is_none(),
+            "no token before the installation starts"
+        );
 
         let checked = approved.report("k", entry(Step::Disk, Outcome::Failed)).unwrap();
         assert!(matches!(&checked.stage, Stage::Installing(plan) if !plan.may_wipe()));
-        assert!(checked.claims("k").is_none(), "no token before it has written");
+        assert!(
+            checked.claims("k").is_none(),
+            "no token before the first disk write"
+        );
         let begun = checked
             .report("k", entry(Step::Partition, Outcome::Begun))
             .unwrap();
         assert_eq!(begun.claims("k").map(|plan| &plan.node), Some(&plan.node));
         assert_eq!(begun.claims("other"), None);
-        // Its power is cut: the disk holds something now, and that may go.
+        // After a power cut the disk holds a partial installation, which may be overwritten.
         let half = [disk("A", 100, true)];
         let (begun, answer) = begun.greet("k", facts(&half), 3);
         assert!(matches!(answer, Answer::Install(plan) if plan.may_wipe()));
@@ -525,10 +547,10 @@ mod tests {
         let approved = found
             .approve(&mac(), &approval(Some("A"), true), &Roles::default())
             .unwrap();
-        // It was not waiting: whoever comes next is it.
+        // No installer was waiting, so the next caller is accepted with any secret.
         let (approved, answer) = approved.greet("k2", facts(&disks), 9);
         assert!(matches!(answer, Answer::Install(plan) if plan.may_wipe()));
-        // Taking that back erases nothing: nothing was written yet.
+        // Withdrawing the approval erases nothing, because nothing has been written yet.
         assert_eq!(approved.wipe().unwrap().stage, Stage::Discovered);
         assert_eq!(found.wipe(), Err(Refusal::Discovered));
     }
@@ -643,7 +665,7 @@ mod tests {
         assert_eq!([found.v, approved.v, erasing.v, erased.v], [3; 4]);
     }
 
-    /// The disk that is taken.
+    /// Approves a machine with these disks and returns the serial number of the selected one.
     fn approve(disks: &[Disk], serial: Option<&str>) -> Result<String, Refusal> {
         let found = MetalRecord::new(facts(disks), 1);
         match found

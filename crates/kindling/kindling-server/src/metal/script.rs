@@ -1,38 +1,41 @@
-//! What iPXE is told, as its scripts.
+//! Generates iPXE scripts.
 
 use std::fmt::Write;
 
 use kindling_client::manifest::{INITRD, KERNEL};
 use kindling_client::metal::Mac;
 
-/// What DHCP points every machine to: it asks for the script of its own. A machine that gets none starts from its disk, so
-/// that nobody who is installed needs this server.
+/// Returns the script that DHCP gives to every machine, which chains to the script for the machine's MAC
+/// address. If that request fails, the machine boots from its disk, so installed nodes do not depend on this
+/// server.
 pub(crate) fn chain(base: &str) -> String {
     format!("#!ipxe\nchain {base}/boot/${{netX/mac:hexhyp}} || exit 1\n")
 }
 
-/// The next thing in the machine's own order of starting: its disk. BIOSes are known that stop at `exit`; UEFI goes on only after
-/// a failure, and opens its menu after a success.
+/// Script that boots from the local disk. It uses `sanboot` under BIOS, because some BIOSes halt on `exit`.
+/// Under UEFI it exits with a failure, because the firmware tries the next boot entry only after a failure
+/// and opens its menu after a success.
 pub(crate) const LOCAL: &str =
     "#!ipxe\niseq ${platform} pcbios && sanboot --no-describe --drive 0x80 || exit 1\n";
 
-/// What the installer finds on its kernel's command line. Anybody can read it there: none of it is a secret.
+/// Parameters for the installer's kernel command line. Any host can fetch them, so they must not include
+/// secrets.
 #[derive(Clone, Debug)]
 pub(crate) struct Installer<'a> {
-    /// `http://ADDRESS` of this listener.
+    /// `http://ADDRESS` of the network boot server.
     pub(crate) base: &'a str,
     pub(crate) machine: &'a Mac,
     /// `ADDRESS:PORT` of Kindling.
     pub(crate) kindling: String,
-    /// SHA-256 of the authority's certificate, in hex.
+    /// Hex SHA-256 of the CA certificate.
     pub(crate) authority: String,
-    /// Certificates are of no use to a machine whose clock has never been set.
+    /// The current time, so that a machine whose clock was never set can validate certificates.
     pub(crate) now_s: u64,
     pub(crate) kernel_args: &'a str,
 }
 
 impl Installer<'_> {
-    /// Starts the image with the installer.
+    /// Returns the script that boots the installer image.
     pub(crate) fn script(&self) -> String {
         let mut text = format!("#!ipxe\nkernel {}/artifacts/{KERNEL} initrd={INITRD}", self.base);
         let _ = write!(

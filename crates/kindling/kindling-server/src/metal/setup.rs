@@ -49,7 +49,8 @@ async fn show_metal_setup(
     app.metal_setup(&ctx, &path.machine).await.map(Json)
 }
 
-/// Anybody may register, so the text is made safe for terminals, and shares the inventory's size limit.
+/// Sanitizes the device names for display on terminals, because registration is unauthenticated. The devices
+/// count toward the size limit of the inventory.
 fn sanitized(mut devices: Devices, facts: &Facts) -> Result<Devices, ApiError> {
     if devices.disks.len() > MAX_DISKS {
         return Err(invalid(format!("a machine has at most {MAX_DISKS} disks")));
@@ -70,7 +71,8 @@ fn sanitized(mut devices: Devices, facts: &Facts) -> Result<Devices, ApiError> {
 }
 
 impl App {
-    /// Registers an installer that knows no layouts. It would silently install without one, so it gets an error instead.
+    /// Registers an installer that does not support layouts. If the approval has a layout, this fails,
+    /// because the installer would silently ignore it.
     pub(crate) async fn hello(&self, hello: &Hello) -> Result<Instruction, ApiError> {
         self.register(hello, None).await?.without_layout().ok_or_else(|| {
             ApiError::new(

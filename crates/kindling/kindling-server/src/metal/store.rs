@@ -1,4 +1,4 @@
-//! Machines that have no system yet, in Chainfire.
+//! Stores the records and installation reports of bare-metal machines in Chainfire.
 
 use std::collections::BTreeMap;
 
@@ -13,12 +13,12 @@ use crate::store::{FORMAT, Store};
 
 const METAL_FORMAT: Format = Format::new("the Kindling record", VERSION);
 const METAL: &str = "/kindling/v1/metal/";
-/// Their reports, by machine and number.
+/// Key prefix of installation reports, which are keyed by machine and sequence number.
 const LOGS: &str = "/kindling/v1/metallogs/";
-/// Reports that are remembered of a machine.
+/// Number of reports retained per machine.
 const MAX_LOG: u64 = 200;
 
-/// Numbers sort as text.
+/// Zero-pads a sequence number so that keys sort in numeric order.
 pub(super) fn log_name(number: u64) -> String {
     format!("{number:010}")
 }
@@ -63,8 +63,9 @@ impl Store {
         self.metal_table().list().await?.into_iter().map(named).collect()
     }
 
-    /// Writes a record, and its last report if that is new, unless something has changed since `revision` (0: there was
-    /// none): then false.
+    /// Writes a record if it is still at `revision` (0 if it must not exist), and returns false otherwise. If
+    /// `reported` is set, the same transaction appends the record's latest report to the log and trims the
+    /// log.
     pub(crate) async fn put_metal(
         &self,
         machine: &Mac,
@@ -97,7 +98,7 @@ impl Store {
             .await
     }
 
-    /// What it has reported after number `after`.
+    /// Returns the machine's reports with a sequence number above `after`.
     pub(crate) async fn metal_log(&self, machine: &Mac, after: u64) -> Result<Vec<LogEntry>, ApiError> {
         let entries = self
             .log_table(machine)

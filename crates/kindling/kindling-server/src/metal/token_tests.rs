@@ -1,4 +1,4 @@
-//! What ends the join token of a machine that is being installed.
+//! Tests the life cycle of the join token of a machine that is being installed.
 
 use std::time::{Instant, SystemTime};
 
@@ -119,7 +119,7 @@ async fn the_disk_of_a_machine_that_has_used_its_token_is_not_touched() {
     });
     assert!(app.store.put(&node, invited.revision, &admitted).await.unwrap());
 
-    // Its last report is lost, so its record still says that it is installing.
+    // The final report never arrived, so the stored stage is still `Installing`.
     assert!(!app.starts_installer(&machine).await.unwrap());
     assert!(approve(&other, "node07").await.contains("in the cluster already"));
     for message in [

@@ -13,9 +13,9 @@ use tokio::net::{TcpListener, TcpStream};
 /// Head start of each connection attempt over the next one (RFC 8305, section 5).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Open connections per port; further ones wait in the kernel's queue.
+/// Maximum number of open connections per port. Further ones wait in the kernel's accept queue.
 const MAX_CONNECTIONS: usize = 1024;
-/// Pause after a failed accept, so that a lack of file descriptors does not spin.
+/// Delay after a failed accept, which avoids a busy loop when file descriptors run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// The addresses of the control-plane nodes.
@@ -30,7 +30,8 @@ impl ControlPlane {
         *self.addresses.lock().unwrap_or_else(PoisonError::into_inner) = addresses;
     }
 
-    /// Each connection starts with the next node, so a client that reconnects gets away from one that accepts and then hangs.
+    /// Returns the addresses in the order to try them. The first address rotates with each connection, so
+    /// that a client that reconnects avoids a node that accepts connections and then hangs.
     fn next_order(&self) -> Vec<IpAddr> {
         let mut addresses = self
             .addresses
@@ -83,7 +84,7 @@ pub(super) async fn serve(listener: TcpListener, port: u16, control_plane: Arc<C
                     tokio::time::sleep(ACCEPT_PAUSE).await;
                 }
             },
-            Some(ended) = open.next() => if let Err(error) = ended {
+            Some(result) = open.next() => if let Err(error) = result {
                 tracing::debug!(%error, port, "forwarded connection failed");
             },
         }

@@ -1,4 +1,4 @@
-//! `hearthd relay`: connects a compute-only node to the control plane, with no identity but the node's own.
+//! `hearthd relay`: connects a compute-only node to the control plane, using only the node's own certificate.
 //!
 //! ```text
 //!   agent, guard, CLI ──127.0.0.1:PORT──> any live control-plane node, same port
@@ -32,7 +32,7 @@ use tokio::net::TcpListener;
 use self::forward::ControlPlane;
 use crate::refused;
 
-/// How often the membership is fetched, and how soon after a failure.
+/// Interval between fetches of the cluster membership.
 const SYNC_PERIOD: Duration = Duration::from_secs(5);
 const RETRY: Duration = Duration::from_millis(500);
 /// The last known control-plane addresses, one per line, in the relay's data directory.
@@ -66,7 +66,7 @@ pub struct Relay {
     pub releases: PathBuf,
 }
 
-/// Why the relay cannot start, or cannot update the membership.
+/// An error in starting the relay or in updating the membership.
 #[derive(Debug, thiserror::Error)]
 pub enum RelayError {
     /// A port is in use.
@@ -83,10 +83,7 @@ pub enum RelayError {
     File(#[from] io::Error),
 }
 
-/// Serves until `tasks` stop.
-///
-/// # Errors
-/// [`RelayError`] when it cannot start.
+/// Starts the relay, which runs until `tasks` is stopped.
 pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RelayError> {
     Box::pin(async move {
         let Config { service, tls, relay } = config;
@@ -135,6 +132,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RelayError> {
     })
 }
 
+/// Spawns a critical task that is cancelled when `tasks` is stopped.
 fn spawn(tasks: &Tasks, name: &'static str, work: impl Future<Output = ()> + Send + 'static) {
     let stop = tasks.clone();
     tasks.spawn(name, Kind::Critical, async move {
@@ -146,7 +144,7 @@ fn spawn(tasks: &Tasks, name: &'static str, work: impl Future<Output = ()> + Sen
     });
 }
 
-/// The file is only a cache, so a damaged line is skipped.
+/// Reads the cached control-plane addresses. The file is only a cache, so a damaged line is skipped.
 fn remembered(file: &Path) -> io::Result<Vec<IpAddr>> {
     Ok(refused::read_lines(file)?
         .iter()
@@ -154,9 +152,9 @@ fn remembered(file: &Path) -> io::Result<Vec<IpAddr>> {
         .collect())
 }
 
-/// Keeps the list of control-plane nodes and the file of revoked machines current.
+/// Polls Kindling to update the list of control-plane nodes and the file of revoked machines.
 struct Follower {
-    /// Kindling, through the relay's own forwarded port.
+    /// Kindling's URL, through the relay's own forwarded port.
     url: String,
     identity: Identity,
     control_plane: Arc<ControlPlane>,
@@ -182,7 +180,8 @@ impl Follower {
         loop {
             let membership = kindling.membership().await?;
             let addresses: Vec<IpAddr> = membership.control_plane.iter().map(|node| node.address).collect();
-            // Empty only while a restored cluster rebuilds its records.
+            // The list is empty only while a restored cluster rebuilds its records. Keep the old addresses in
+            // that case.
             if !addresses.is_empty() {
                 let lines = addresses.iter().map(ToString::to_string).collect();
                 if refused::read_lines(&self.state)? != lines {

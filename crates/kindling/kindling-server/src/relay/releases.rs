@@ -1,4 +1,5 @@
-//! Upgrades of a compute-only node. Only Kindling may ask; it has checked the user's permissions.
+//! The upgrade API of a compute-only node. Only Kindling may call it, and Kindling has already checked the
+//! user's permissions.
 
 use std::path::PathBuf;
 

@@ -43,12 +43,14 @@ pub(super) async fn check(app: &App, release: &Release) -> Result<Compatibility,
     Ok(compatibility)
 }
 
-/// The supervisor is always the installed program.
+/// Returns the path of the installed `hearthd`. The supervisor always runs that binary, so its executable
+/// link gives the path.
 async fn installed_program(releases: &Path) -> io::Result<PathBuf> {
     let supervisor = socket::connect(&releases.join(SOCKET)).await?;
     let pid = supervisor.peer_cred()?.pid().ok_or(io::ErrorKind::NotFound)?;
     let path = std::fs::read_link(format!("/proc/{pid}/exe"))?;
-    // It starts whatever a package has put there since.
+    // If a package upgrade replaced the binary, the link ends in " (deleted)". The supervisor would start the
+    // new file at the same path.
     let replaced = path
         .to_str()
         .and_then(|path| path.strip_suffix(" (deleted)"))
@@ -56,7 +58,8 @@ async fn installed_program(releases: &Path) -> io::Result<PathBuf> {
     Ok(replaced.unwrap_or(path))
 }
 
-/// The releases before the previous one refuse the command `formats`.
+/// Runs `hearthd formats` to get a binary's feature level. Releases older than the previous one reject that
+/// command.
 async fn level_of(program: &Path) -> io::Result<FeatureLevel> {
     let mut command = tokio::process::Command::new(program);
     command.arg("formats").stdin(Stdio::null()).kill_on_drop(true);

@@ -1,4 +1,4 @@
-//! The output of `hearthd formats`, from which another build learns what this one reads.
+//! The output of `hearthd formats`, which tells another build which data formats this build can read.
 
 use feature_tables::FeatureLevel;
 
@@ -12,7 +12,7 @@ const FORMATS_OF_PREVIOUS_RELEASE: &str = "vm-settings vm-nics network-options o
     start-order extended-hardware bridged-ports storage-pools volume-protection vm-descriptions replication disk-moves \
     node-addresses";
 
-/// The lines of the output.
+/// Returns the lines that `hearthd formats` prints.
 pub fn readable_formats() -> impl Iterator<Item = String> {
     let names = FORMATS_OF_PREVIOUS_RELEASE.split(' ').map(str::to_owned);
     names.chain([FeatureLevel::NEWEST.label()])

@@ -1,4 +1,4 @@
-//! The REST API of upgrades: of this node, and forwarded to any other.
+//! The REST API for upgrading this node, and for forwarding upgrade requests to other nodes.
 
 use std::net::SocketAddr;
 
@@ -73,7 +73,8 @@ async fn try_release(
     Ok(StatusCode::ACCEPTED)
 }
 
-/// A full Chainfire renews leases but grants none. A restarted agent could not register, and an older build's guard would kill its HA guests.
+/// Fails unless Chainfire can grant a lease. A full Chainfire renews leases but grants no new ones, so a
+/// restarted agent could not register, and an older build's guard would kill its HA guests.
 async fn require_leases(app: &App) -> Result<(), ApiError> {
     match app.store.client().lease_grant(1).await {
         // The lease expires by itself.
@@ -182,7 +183,9 @@ async fn put_node_release(
         .map_err(|error| forwarded(&node, error))
 }
 
-/// A control-plane node authorizes the caller again, by token. A compute-only node's relay never sees the token.
+/// Returns a client for forwarding a request to `node`. A control-plane node receives the caller's token and
+/// authorizes the request again. A compute-only node's relay trusts Kindling's certificate and never sees the
+/// token.
 pub(super) async fn client_for(
     app: &App,
     node: &Name,
@@ -216,7 +219,9 @@ pub(super) async fn client_for(
     client.map_err(|error| forwarded(node, error))
 }
 
-/// The node's own refusals are passed on. Any other failure says nothing about the caller's request or credentials.
+/// Converts the error of a forwarded request. The node's validation, precondition and availability errors are
+/// passed on. Any other failure says nothing about the caller's request or credentials, so the node is
+/// reported as unreachable.
 pub(super) fn forwarded(node: &Name, error: RestError) -> ApiError {
     match error {
         RestError::Refused(detail)

@@ -1,4 +1,4 @@
-//! Upgrades of this machine: takes programs in, and asks the supervisor to try them.
+//! Upgrades of this node: stores uploaded `hearthd` binaries and asks the supervisor to switch to them.
 
 mod compatibility;
 pub(crate) mod formats;
@@ -22,12 +22,14 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use crate::app::invalid;
 use crate::store::json;
 
-/// Largest program.
+/// Maximum size of an uploaded binary.
 pub(crate) const MAX_PROGRAM: usize = 1 << 30;
-/// Longest wait for the supervisor, who asks each process first.
+/// Timeout for a response from the supervisor, which first queries each process. It also limits `hearthd
+/// formats`.
 const ANSWER_LIMIT: Duration = Duration::from_secs(10);
 
-/// Stores an uploaded program, if it is that release.
+/// Stores an uploaded binary if its digest matches `release`. The upload goes to a temporary file that is
+/// renamed only after verification, so a crash cannot leave a partial binary under the release's name.
 pub(crate) async fn store_release(
     directory: &Path,
     release: &Release,
@@ -35,7 +37,8 @@ pub(crate) async fn store_release(
 ) -> Result<(), ApiError> {
     let part = directory.join(format!("{:016x}.part", rand::random::<u64>()));
     let stored = receive(body, &part, release).await;
-    let _renamed = fs::remove_file(part).await;
+    // After a successful upload the file has been renamed, so this fails harmlessly.
+    let _ = fs::remove_file(part).await;
     stored
 }
 
@@ -87,7 +90,7 @@ fn no_supervisor(error: io::Error) -> ApiError {
     .source(error)
 }
 
-/// Returns the supervisor's status, and starts the trial if there is one.
+/// Returns the supervisor's status. If `trial` is set, the supervisor also starts that upgrade.
 pub(crate) async fn ask_supervisor(directory: &Path, trial: Option<Trial>) -> Result<Releases, ApiError> {
     let mut stream = socket::connect(&directory.join(SOCKET))
         .await

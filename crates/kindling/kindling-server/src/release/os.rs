@@ -1,4 +1,5 @@
-//! OS updates of this machine: checks an image's signature, and leaves the slots and boot loaders to `hearth-os`.
+//! OS updates of this node. This module verifies an image's signature, and the `hearth-os` script manages the
+//! system slots and boot loaders.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -11,13 +12,14 @@ use kindling_client::os::{KEY_FILE, OsActivity, OsStatus, OsUpdate, SignedImage,
 
 use crate::app::invalid;
 
-/// Carried along, because a node from before system slots does not have it.
+/// The script is embedded because nodes that were installed before system slots existed do not have it.
 const SCRIPT: &str = include_str!("../../../../../images/metal/hearth-os");
 
 fn is_bare_metal() -> bool {
     Path::new("/etc/hearth/start").exists() && read("/proc/cmdline").contains("hearth.root=")
 }
 
+/// Returns the trimmed contents of a file, or an empty string if it cannot be read.
 fn read(path: &str) -> String {
     fs::read_to_string(path).unwrap_or_default().trim().to_owned()
 }
@@ -27,7 +29,7 @@ fn unmet(message: impl Into<String>) -> ApiError {
 }
 
 async fn hearth_os(args: Vec<OsString>) -> Result<String, ApiError> {
-    // On a thread, so that a cancelled request does not interrupt it.
+    // The script runs on a blocking thread, so that cancelling the request does not interrupt it.
     let run = move || {
         Command::new("sh")
             .args(["-c", SCRIPT, "hearth-os"])
@@ -63,8 +65,10 @@ pub(crate) async fn status() -> Result<OsStatus, ApiError> {
         Some("verifying") => OsActivity::Verifying,
         _ => return Err(ApiError::new(ErrorKind::Unavailable, "an OS update is beginning").hint("try again")),
     };
-    [status.running, status.failure] = ["running", "failure"].map(|name| field(name).map(str::to_owned));
-    [status.spare, status.previous] = ["spare", "previous"].map(|name| field(name)?.parse().ok());
+    status.running = field("running").map(str::to_owned);
+    status.failure = field("failure").map(str::to_owned);
+    status.spare = field("spare").and_then(|value| value.parse().ok());
+    status.previous = field("previous").and_then(|value| value.parse().ok());
     status.built_at_s = read("/usr/share/hearth/built").parse().ok();
     for (name, version) in read("/usr/share/hearth/packages")
         .lines()
@@ -75,7 +79,7 @@ pub(crate) async fn status() -> Result<OsStatus, ApiError> {
     Ok(status)
 }
 
-/// Begins a step. `uploads` is the directory of releases.
+/// Starts one step of an OS update. `uploads` is the directory of uploaded releases.
 pub(crate) async fn update(uploads: &Path, step: &OsUpdate) -> Result<(), ApiError> {
     if !is_bare_metal() {
         return Err(unmet("this node does not run Hearth's bare-metal system")
@@ -97,7 +101,8 @@ pub(crate) async fn update(uploads: &Path, step: &OsUpdate) -> Result<(), ApiErr
     hearth_os(args).await.map(drop)
 }
 
-/// Checks the signature, and returns the arguments that stage the image. A node without a key trusts its first image's.
+/// Verifies the image's signature and returns the `hearth-os` arguments that stage it. A node that has no key
+/// yet trusts the key of its first image.
 fn admit(image: &SignedImage, uploads: &Path, key_file: &Path) -> Result<Vec<OsString>, ApiError> {
     let files = image.files().map_err(|error| invalid(error.to_string()))?;
     let files =

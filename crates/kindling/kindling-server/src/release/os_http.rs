@@ -1,4 +1,4 @@
-//! The REST API of OS updates: of this node, and forwarded to any other.
+//! The REST API for updating this node's OS, and for forwarding update requests to other nodes.
 
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};

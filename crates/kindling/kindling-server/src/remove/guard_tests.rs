@@ -1,4 +1,4 @@
-//! Which machines may be removed, and what a removal leaves behind.
+//! Tests which nodes may be removed, and the state that remains after a removal.
 
 use std::time::{Instant, SystemTime};
 

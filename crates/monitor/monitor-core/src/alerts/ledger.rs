@@ -8,18 +8,21 @@ use super::{Alert, HA_RESTART, Status, observe};
 use crate::facts::ClusterFacts;
 use crate::{Finding, Severity};
 
-/// A finding must be there, or be gone, for this long.
+/// How long a finding must be present, or absent, before its alert changes status.
 const CONFIRM_MS: u64 = 8000;
-/// How long an alert is remembered, and after which a critical one is repeated.
+/// How long an alert is retained after it was last seen. Also the interval at which a critical alert is
+/// repeated.
 const DAY_MS: u64 = 86_400_000;
-/// A project's alert fires at most this often, because a tenant can cause it at will.
+/// Minimum interval between firings of a project's alert, because a tenant can trigger one at will.
 const TENANT_INTERVAL_MS: u64 = 3_600_000;
 const FIRST_RETRY_MS: u64 = 5000;
 const MAX_RETRY_MS: u64 = 300_000;
-/// The cluster's own alerts are bounded by its checks and nodes, and are always admitted.
+/// At this number of entries, new project alerts are dropped. Cluster-level alerts are always accepted,
+/// because the checks and nodes bound their number.
 const MAX_ALERTS: usize = 5000;
 
-/// The state of notifications. Targets are named by ID. Fields are only ever added.
+/// The state of alerts and their delivery. Targets are identified by ID. Monitors exchange ledgers, so fields
+/// may be added but never removed.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Ledger {
@@ -32,16 +35,17 @@ pub struct Ledger {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 struct Entry {
     revision: u64,
-    /// A pending alert is a resolved one that nobody has received.
+    /// A pending alert is stored as `Resolved` with no receipts.
     alert: Alert,
-    /// Its number of findings.
+    /// Number of findings in the alert.
     count: usize,
     seen_ms: u64,
-    /// Since when the checks contradict its status.
+    /// When the checks began to disagree with the alert's status.
     contradicted_ms: Option<u64>,
     receipts: BTreeMap<String, Receipt>,
 }
 
+/// The state of an alert when it was last sent to a target.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 struct Receipt {
     revision: u64,
@@ -53,7 +57,7 @@ struct Receipt {
     fired_ms: Option<u64>,
 }
 
-/// How the deliveries to one target went.
+/// The delivery history of one target.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Delivery {
@@ -61,13 +65,14 @@ pub struct Delivery {
     /// Failed attempts since the last success.
     pub failures: u32,
     attempted_ms: u64,
-    /// The last success, in milliseconds since 1970.
+    /// Time of the last successful delivery, in milliseconds since 1970.
     pub delivered_ms: Option<u64>,
     /// Why the last attempt failed.
     pub error: Option<String>,
 }
 
 impl Entry {
+    /// Records that `target` has received the alert in its current state.
     fn receipt(&mut self, target: &str, revision: u64) -> &mut Receipt {
         let receipt = self.receipts.entry(target.to_owned()).or_default();
         receipt.revision = revision;
@@ -78,7 +83,8 @@ impl Entry {
         receipt
     }
 
-    /// Returns whether the status has changed.
+    /// Changes the alert to `status` once the checks have reported it for `CONFIRM_MS`. Returns whether the
+    /// status changed.
     fn confirm(&mut self, status: Status, now_ms: u64) -> bool {
         let since_ms = self.contradicted_ms.take().unwrap_or(now_ms);
         if status == self.alert.status {
@@ -98,7 +104,8 @@ impl Entry {
                 alert.status = self.alert.status;
                 alert.started_ms = self.alert.started_ms;
             }
-            // So that a later finding counts as an addition.
+            // Lower the receipts' counts when findings disappear, so that a later finding counts as an
+            // addition.
             self.receipts
                 .values_mut()
                 .for_each(|receipt| receipt.count = receipt.count.min(count));
@@ -110,6 +117,8 @@ impl Entry {
         self.seen_ms = now_ms;
     }
 
+    /// Whether `target` should be sent the alert: because it has changed or grown since the target's receipt,
+    /// or as the daily reminder of a critical alert.
     fn is_due(&self, target: &str, now_ms: u64) -> bool {
         let alert = &self.alert;
         let Some(receipt) = self.receipts.get(target) else {
@@ -128,13 +137,14 @@ impl Entry {
 }
 
 impl Ledger {
-    /// Follows the wall clock, so that monitors that have not heard of each other are ordered too.
+    /// Returns the next revision. Revisions follow the wall clock, which also orders the changes of monitors
+    /// that have not exchanged ledgers.
     fn next_revision(&mut self, now_ms: u64) -> u64 {
         self.revision = now_ms.max(self.revision + 1);
         self.revision
     }
 
-    /// Takes a health check into account.
+    /// Updates the alerts from the result of a health check.
     pub fn observe(&mut self, facts: &ClusterFacts, findings: &[Finding]) {
         let present = observe::alerts(facts, findings);
         let now_ms = facts.now_ms;
@@ -174,6 +184,8 @@ impl Ledger {
         }
     }
 
+    /// Handles an alert that the latest check did not produce. The alert moves toward `Resolved`, unless an
+    /// outage hides its source.
     fn observe_absence(&mut self, id: &str, facts: &ClusterFacts) {
         let Some(mut entry) = self.alerts.remove(id) else {
             return;
@@ -191,7 +203,8 @@ impl Ledger {
         self.alerts.insert(id.to_owned(), entry);
     }
 
-    /// The alerts to send to a target that exists since `created_ms`. An unwanted finding waits; an unwanted event is dropped.
+    /// Returns the alerts to send to a target that was created at `created_ms`. A finding that `is_wanted`
+    /// rejects stays due for later. An event that it rejects, or that predates the target, is dropped.
     pub fn due(
         &mut self,
         target: &str,
@@ -217,7 +230,7 @@ impl Ledger {
         due
     }
 
-    /// Whether the pause after a failed delivery is over.
+    /// Whether the backoff after a failed delivery has elapsed.
     #[must_use]
     pub fn may_attempt(&self, target: &str, now_ms: u64) -> bool {
         self.deliveries.get(target).is_none_or(|last| {
@@ -229,7 +242,8 @@ impl Ledger {
         })
     }
 
-    /// Notes that a target has missed these alerts, so that it hears of them also if they end first.
+    /// Records that a target missed these alerts, so that it is notified even if they resolve before the next
+    /// delivery.
     pub fn defer(&mut self, target: &str, due: &[Alert], now_ms: u64) {
         for alert in due {
             let revision = self.next_revision(now_ms);
@@ -263,13 +277,13 @@ impl Ledger {
         }
     }
 
-    /// How the deliveries to a target went.
+    /// Returns the delivery history of a target.
     #[must_use]
     pub fn delivery(&self, target: &str) -> Delivery {
         self.deliveries.get(target).cloned().unwrap_or_default()
     }
 
-    /// Takes what is newer in another monitor's ledger.
+    /// Merges another monitor's ledger. For each alert, receipt and delivery, the higher revision wins.
     pub fn merge(&mut self, other: Self) {
         self.revision = self.revision.max(other.revision);
         keep_newer(&mut self.deliveries, other.deliveries, |delivery| {
@@ -284,7 +298,7 @@ impl Ledger {
         }
     }
 
-    /// Forgets old alerts and deleted targets.
+    /// Removes alerts that have not been seen for a day, and the state of deleted targets.
     pub fn prune(&mut self, now_ms: u64, exists: impl Fn(&str) -> bool) {
         self.deliveries.retain(|target, _| exists(target));
         self.alerts.retain(|_, entry| {

@@ -5,23 +5,22 @@ use serde::Serialize;
 use super::{Alert, Status};
 use crate::Severity;
 
-/// The text describes this many alerts, and counts the others.
+/// Maximum number of alerts described in the text. The rest are only counted.
 const MAX_DESCRIBED: usize = 20;
 
-/// One notification. It is the body of a generic webhook.
+/// A notification. A generic webhook receives it as the JSON body.
 #[derive(Clone, Debug, Serialize)]
 pub struct Message {
-    /// The cluster's name.
     pub cluster: String,
-    /// Firing if any alert is.
+    /// `Firing` if any alert is firing.
     pub status: Status,
-    /// That of the first alert.
+    /// The severity of the first alert.
     pub severity: Severity,
-    /// One line.
+    /// A one-line summary.
     pub title: String,
-    /// The alerts, for people.
+    /// A human-readable description of the alerts.
     pub text: String,
-    /// The most urgent first. Empty in a test.
+    /// Sorted with the most urgent first. Empty in a test notification.
     pub alerts: Vec<Alert>,
 }
 
@@ -56,7 +55,7 @@ fn paragraph(alert: &Alert) -> String {
 }
 
 impl Message {
-    /// `None` without alerts.
+    /// Builds a notification, or returns `None` if there are no alerts.
     #[must_use]
     pub fn new(cluster: &str, mut alerts: Vec<Alert>) -> Option<Self> {
         alerts.sort_by_key(|alert| (alert.status, alert.severity, !alert.project.is_empty()));
@@ -83,7 +82,7 @@ impl Message {
         })
     }
 
-    /// A message that only shows that a target works.
+    /// Builds a test notification, which verifies that a target works.
     #[must_use]
     pub fn test(cluster: &str) -> Self {
         Self {

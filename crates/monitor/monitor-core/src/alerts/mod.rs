@@ -1,11 +1,12 @@
-//! Which notifications are due. There is no queue: what a target still lacks is sent, so a failed delivery is simply due again.
+//! Decides which notifications are due. There is no queue: each target is sent whatever it has not yet
+//! received, so a failed delivery is simply due again.
 //!
 //! ```text
-//!  finding ──> pending ──seen again──> firing <──the opposite in two checks──> resolved ──a day──> forgotten
-//!  failed job, HA restart ───────────> firing ──the VM runs──────────────────> resolved
+//!  finding ──> pending ──seen again──> firing <──two checks disagree──> resolved ──one day──> deleted
+//!  failed job, HA restart ───────────> firing ──the VM runs───────────> resolved
 //! ```
 //!
-//! Monitors exchange their [`Ledger`]s and merge them, so that one can continue another's work without Chainfire.
+//! Monitors exchange and merge their [`Ledger`]s, so that one can take over from another without Chainfire.
 
 mod ledger;
 mod message;
@@ -28,26 +29,24 @@ pub fn is_known(check: &str) -> bool {
     [JOB_FAILED, HA_RESTART].contains(&check) || CHECKS.iter().any(|known| known.name == check)
 }
 
-/// Whether a problem lasts.
+/// Whether a problem is still present.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Status {
-    /// It does, or it was a single event.
+    /// The problem is present, or the alert reports a one-time event.
     Firing,
-    /// It is over.
+    /// The problem is gone.
     Resolved,
 }
 
-/// The findings of one check on one node and project, or an event. Webhooks receive it as it is.
+/// An event, or the findings of one check for one node and project. Webhooks receive this structure as JSON.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Alert {
-    /// The same in all notifications about one problem.
+    /// Identifies the problem across notifications.
     pub id: String,
-    /// Whether it lasts.
     pub status: Status,
     /// The name of the check or event.
     pub check: String,
-    /// How serious it is.
     pub severity: Severity,
     /// The affected node, or empty. For an HA restart, the lost node.
     pub node: String,
@@ -55,14 +54,15 @@ pub struct Alert {
     pub project: String,
     /// What is wrong, one line for each finding.
     pub cause: String,
-    /// What to do.
+    /// How to fix the problem.
     pub fix: String,
-    /// When it began, in milliseconds since 1970.
+    /// When the problem began, in milliseconds since 1970.
     pub started_ms: u64,
 }
 
 impl Alert {
-    /// What its findings are about: each cause up to its first colon or number, since error texts and measurements keep changing.
+    /// Returns the stable part of each cause: the text up to its first colon or number. The rest holds error
+    /// texts and measurements, which keep changing.
     fn subjects(&self) -> std::collections::BTreeSet<String> {
         let subject = |line: &str| {
             let words = line.split(": ").take(1).flat_map(str::split_whitespace);

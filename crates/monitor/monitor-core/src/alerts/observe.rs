@@ -1,4 +1,5 @@
-//! The alerts in one health check, and what that check could not see.
+//! Derives alerts from the result of a health check, and determines which alerts that check could not have
+//! seen.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +14,8 @@ use crate::{Finding, Severity};
 const MAX_CAUSES: usize = 10;
 const MAX_LINE_CHARS: usize = 500;
 
-/// Causes quote users' text, which must not forge further lines.
+/// Truncates `text` and replaces its control characters. Causes quote user input, which must not be able to
+/// inject lines.
 fn line(text: &str) -> String {
     text.chars()
         .take(MAX_LINE_CHARS)
@@ -21,7 +23,7 @@ fn line(text: &str) -> String {
         .collect()
 }
 
-/// Each alert with its number of findings.
+/// Returns the alerts by ID, each with its number of findings.
 pub(super) fn alerts(facts: &ClusterFacts, findings: &[Finding]) -> BTreeMap<String, (Alert, usize)> {
     let mut all = BTreeMap::new();
     for finding in findings {
@@ -115,11 +117,13 @@ fn of_restart(restart: &HaRestart) -> Alert {
     }
 }
 
-/// Whether the alert's absence proves nothing, because an outage hides its source.
+/// Whether an outage hides the alert's source, so that the alert's absence does not prove that it is
+/// resolved.
 pub(super) fn is_hidden(alert: &Alert, facts: &ClusterFacts) -> bool {
     let check = alert.check.as_str();
     let machine = facts.machines.iter().find(|machine| machine.name == alert.node);
     let any = |has: fn(&NodeFacts) -> bool| facts.reported().any(|(_, own)| has(own));
+    // The source is the alert's own node, or any node if the alert names no known machine.
     let source = |has: fn(&NodeFacts) -> bool| {
         machine.map_or_else(|| any(has), |machine| machine.facts().is_some_and(has))
     };
@@ -140,7 +144,8 @@ pub(super) fn is_hidden(alert: &Alert, facts: &ClusterFacts) -> bool {
     !is_visible || check == BACKUP_FAILED.name && is_backing_up(&alert.project, facts)
 }
 
-/// A schedule has no error while its next run is under way.
+/// Whether a backup schedule of `project` is running. A schedule reports no error during a run, which would
+/// otherwise resolve its alert.
 fn is_backing_up(project: &str, facts: &ClusterFacts) -> bool {
     let mut schedules = facts
         .reported()
@@ -149,6 +154,7 @@ fn is_backing_up(project: &str, facts: &ClusterFacts) -> bool {
     schedules.any(|schedule| schedule.running && schedule.name.split('/').next() == Some(project))
 }
 
+/// Whether all of the node's roles that contribute facts are ready and have reported.
 fn has_all_reports(node: &NodeFacts) -> bool {
     let reporters = ["aegis", "agent", "guard", "plasmavmc"];
     node.failed_probes.is_empty()

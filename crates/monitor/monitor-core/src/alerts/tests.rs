@@ -1,3 +1,5 @@
+//! Tests of the alert life cycle, driven by a simulated monitor with one notification target.
+
 use super::*;
 use crate::Finding;
 use crate::checks::{BACKUP_FAILED, NO_QUORUM};
@@ -13,7 +15,7 @@ struct Monitor {
 }
 
 impl Monitor {
-    /// Checks every 10 s, and returns the titles of the delivered messages.
+    /// Runs `checks` health checks 10 s apart, and returns the titles of the delivered messages.
     fn run(&mut self, checks: usize, findings: &[Finding]) -> Vec<String> {
         (0..checks).filter_map(|_| self.check(findings)).collect()
     }

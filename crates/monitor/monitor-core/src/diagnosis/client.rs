@@ -1,4 +1,4 @@
-//! What a client can tell by itself, when no monitor gives it a report.
+//! Diagnoses that a client can make by itself when it cannot get a report from a monitor.
 
 use super::machines::{SKEW_S, SYNC_CLOCK};
 use super::{duration, stores};
@@ -52,7 +52,8 @@ pub fn diagnose_endpoints(endpoints: &[EndpointFacts]) -> Vec<Finding> {
     findings
 }
 
-/// Warns if the cluster's clock is this far ahead of the client's.
+/// Returns a warning if the client's clock is too far from the cluster's. `offset_ms` is how far the
+/// cluster's clock is ahead.
 #[must_use]
 pub fn diagnose_client_clock(offset_ms: i64) -> Option<Finding> {
     let seconds = offset_ms.unsigned_abs() / 1000;

@@ -1,4 +1,4 @@
-//! Nodes, images, volumes, VMs and backups.
+//! Checks of compute nodes, images, volumes, VMs and backup schedules.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,7 @@ use crate::checks::{
 };
 use crate::facts::{AgentFacts, BackupFacts, ClusterFacts, ComputeFacts};
 
-/// How late a backup may start; a run that has started gets this long after the next one is due.
+/// How late a backup may start. A run in progress may last until this long after the next one is due.
 const BACKUP_GRACE_MS: u64 = 15 * 60_000;
 
 pub(super) fn all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
@@ -89,7 +89,8 @@ pub(super) fn all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
     }
 }
 
-/// Servers copy images from each other, so one is lost only if all of them lack it.
+/// Reports lost images. Servers copy images from each other, so an image is lost only if every server lacks
+/// it.
 fn images(servers: &[&ComputeFacts], findings: &mut Vec<Finding>) {
     let missing = servers.iter().take(1).flat_map(|first| &first.missing_images);
     let lost: Vec<_> = missing
@@ -104,7 +105,8 @@ fn images(servers: &[&ComputeFacts], findings: &mut Vec<Finding>) {
     }
 }
 
-/// Images that only one of several servers has. A tenant's import causes this, so each project has its own finding.
+/// Reports images that only one of several servers has. A tenant's import causes this, so each project has
+/// its own finding.
 fn under_replicated_images(servers: &[&ComputeFacts], findings: &mut Vec<Finding>) {
     let mut copies: BTreeMap<&str, usize> = BTreeMap::new();
     for server in servers {
@@ -128,6 +130,8 @@ fn under_replicated_images(servers: &[&ComputeFacts], findings: &mut Vec<Finding
     }
 }
 
+/// Reports volumes whose file no agent has. A local volume is reported only if its node's agent responded. A
+/// shared volume is reported only if some agent has the shared directory mounted, or all agents responded.
 fn volumes(facts: &ClusterFacts, compute: &ComputeFacts, findings: &mut Vec<Finding>) {
     let agents: Vec<&AgentFacts> = facts.reported().flat_map(|(_, own)| &own.agents).collect();
     let found: BTreeSet<&String> = agents.iter().flat_map(|agent| &agent.volumes).collect();

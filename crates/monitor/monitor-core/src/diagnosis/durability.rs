@@ -1,4 +1,4 @@
-//! Backup repositories, directories that lose their contents, and restore drills.
+//! Checks of backup repositories, non-durable directories and restore drills.
 
 use crate::Finding;
 use crate::checks::{
@@ -6,7 +6,8 @@ use crate::checks::{
 };
 use crate::facts::{BackupTargetFacts, ClusterFacts};
 
-/// A trial on its first day needs no backup.
+/// How long a cluster may run without a backup before a warning. An evaluation cluster needs none on its
+/// first day.
 const UNPROTECTED_MS: u64 = 86_400_000;
 
 pub(super) fn all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {

@@ -1,4 +1,5 @@
-//! Servers outside the cluster: DNS primaries, secondaries and parents, LDAP directories and notification targets.
+//! Checks of servers outside the cluster: DNS primaries, secondaries and parents, LDAP directories and
+//! notification targets.
 
 use crate::Finding;
 use crate::checks::{
@@ -6,11 +7,11 @@ use crate::checks::{
 };
 use crate::facts::{ClusterFacts, DnsFacts, ZoneProblem};
 
-/// The most zones of one project that one check reports for a node.
+/// Maximum number of zones per project that one check reports for a node.
 const MAX_ZONES: usize = 20;
 
 pub(super) fn all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
-    // A drill need not reach the original's partners.
+    // A restore drill is not expected to reach the external servers of the original cluster.
     for (machine, own) in facts.reported().filter(|(_, own)| !own.drill) {
         if let Some(dns) = &own.dns {
             zones(&machine.name, dns, findings);

@@ -1,4 +1,4 @@
-//! Guest disks that are missing, superseded, or out of HA's reach.
+//! Checks for guest disks that are missing or superseded, or that prevent an HA restart.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Keys that a removed machine still has.
+//! Checks for a key rotation in progress, and for keys that a removed machine still holds.
 
 use super::list;
 use crate::Finding;
@@ -6,7 +6,7 @@ use crate::checks::{KEY_ROTATION, KEYS_EXPOSED};
 use crate::facts::ClusterFacts;
 
 pub(super) fn rotation(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
-    // To a drill, the original's machines are removed ones.
+    // Restore drills are skipped, because they treat the original cluster's machines as removed.
     let reports = || {
         facts
             .reported()

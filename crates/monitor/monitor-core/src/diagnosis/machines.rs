@@ -1,11 +1,11 @@
-//! Machines compared with each other.
+//! Checks that span machines: reachability and clock skew.
 
 use super::duration;
 use crate::Finding;
 use crate::checks::{CLOCK_DRIFT, CLOCK_SKEW, NODE_DOWN, NODE_UNMONITORED};
 use crate::facts::{ClusterFacts, Contact};
 
-/// From this offset on, one machine refuses tokens that another has just issued.
+/// At this clock offset, one machine rejects tokens that another has just issued.
 pub(super) const SKEW_S: u64 = 60;
 const DRIFT_S: u64 = 10;
 pub(super) const SYNC_CLOCK: &str = "synchronize the clock, for example with `timedatectl set-ntp true`";

@@ -21,10 +21,10 @@ pub use client::{diagnose_client_clock, diagnose_endpoints};
 use crate::Finding;
 use crate::facts::ClusterFacts;
 
-/// The most names that one finding lists.
+/// Maximum number of names listed in one finding.
 const MAX_NAMES: usize = 10;
 
-/// Everything that is wrong, causes first.
+/// Returns all findings, with root causes first.
 #[must_use]
 pub fn diagnose(facts: &ClusterFacts) -> Vec<Finding> {
     let mut findings = vec![];
@@ -51,7 +51,7 @@ pub fn diagnose(facts: &ClusterFacts) -> Vec<Finding> {
     findings
 }
 
-/// `a, b, c and 7 more`.
+/// Formats names as `a, b, c and 7 more`.
 fn list<T: AsRef<str>>(names: impl IntoIterator<Item = T>) -> String {
     let names: Vec<T> = names.into_iter().collect();
     let shown: Vec<&str> = names.iter().take(MAX_NAMES).map(AsRef::as_ref).collect();
@@ -78,7 +78,8 @@ fn size(bytes: u64) -> String {
     }
 }
 
-/// Whether a process is known not to work, or its machine not to respond. `process` may end with its node's name.
+/// Whether `process` is known not to be ready or its machine is unreachable, in which case another finding
+/// already reports the cause. `process` may have the suffix `-NODE`.
 fn is_explained(facts: &ClusterFacts, process: &str) -> bool {
     facts.machines.iter().any(|machine| {
         let local_name = process.strip_suffix(&format!("-{}", machine.name));

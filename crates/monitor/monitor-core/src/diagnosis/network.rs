@@ -1,4 +1,4 @@
-//! Whether guests reach each other across nodes.
+//! Checks that guests can reach each other across nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,7 @@ use crate::checks::{
 };
 use crate::facts::{ClusterFacts, NetworkProbe};
 
-/// Checks that agents make themselves.
+/// Checks that the agents evaluate themselves.
 pub(super) const OF_AGENTS: [Check; 6] = [
     NETWORK_DRIFT,
     FAILS_OPEN,
@@ -20,11 +20,13 @@ pub(super) const OF_AGENTS: [Check; 6] = [
     FORWARD_SUSPENDED,
 ];
 
-/// One missing reply proves nothing: a node may have joined or left the network between two nodes' probes. It must be missing in
-/// both directions, or twice in a row.
+/// Reports nodes whose guests cannot reach those on other nodes.
+///
+/// One missing reply proves nothing, because a node may have joined or left the network between two nodes'
+/// probes. The reply must be missing in both directions, or twice in a row.
 pub(super) fn reachability(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
     let mut networks = BTreeMap::<u16, Vec<(&str, &NetworkProbe)>>::new();
-    for agent in facts.reported().flat_map(|(_, own)| &own.agents) {
+    for agent in facts.reported().flat_map(|(_, node_facts)| &node_facts.agents) {
         for probe in &agent.network_probes {
             networks
                 .entry(probe.network)
@@ -32,16 +34,19 @@ pub(super) fn reachability(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
                 .push((&agent.node, probe));
         }
     }
+    // For each node: the peers that it cannot reach, and the names of the affected networks.
     let mut apart = BTreeMap::<&str, [BTreeSet<&str>; 2]>::new();
     for members in networks.values() {
-        // A bond may reply with another MAC address than its own, so enough replies are as good as the right ones.
+        // A bonded interface may reply from a MAC address other than its own, so a full number of replies
+        // counts as success.
         let misses = |heard: &[String], other: &NetworkProbe| {
             heard.len() + 1 < members.len() && !heard.contains(&other.mac)
         };
         for (node, own) in members {
             for (peer, theirs) in members {
                 let is_confirmed = if misses(&own.heard, theirs) {
-                    // The node that hears fewer is the likelier cause.
+                    // The reply is missing in both directions. Blame the node with fewer replies, which is
+                    // the likelier cause.
                     (own.heard.len(), node) < (theirs.heard.len(), peer)
                 } else {
                     own.heard_before.is_some()

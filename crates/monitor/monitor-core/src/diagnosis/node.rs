@@ -1,4 +1,4 @@
-//! What is wrong on one machine.
+//! Checks of a single machine: configuration, certificates, disks, host network and processes.
 
 use super::machines::SYNC_CLOCK;
 use super::{duration, list, size};
@@ -13,12 +13,13 @@ use crate::facts::{
     CertificateFacts, CertificateKind, DegradedArray, DiskFacts, Machine, NodeFacts, ProcessFacts,
 };
 
-/// Below this, Chainfire refuses its clients' writes.
+/// With less free space, Chainfire rejects client writes.
 const FULL_BYTES: u64 = 64 << 20;
-/// A disk is low below both of these.
+/// A disk counts as low if its free space is below both this size and `LOW_PERCENT`.
 const LOW_BYTES: u64 = 5 << 30;
 const LOW_PERCENT: u64 = 10;
-/// Certificates are renewed with a third of their lifetime left, so one with a sixth left was not.
+/// Certificates are renewed with a third of their lifetime left, so renewal has failed if only a sixth is
+/// left.
 const EXPIRING_DIVISOR: u64 = 6;
 const MAX_EXPIRING_S: u64 = 30 * 86_400;
 
@@ -46,11 +47,16 @@ pub(super) fn host(machine: &Machine, facts: &NodeFacts, findings: &mut Vec<Find
     ] {
         certificates(node, facts, kind, findings);
     }
-    findings.extend(facts.disks.iter().filter_map(|one| disk(node, one)));
+    findings.extend(facts.disks.iter().filter_map(|filesystem| disk(node, filesystem)));
     for agent in &facts.agents {
-        findings.extend(agent.pools.iter().filter_map(|one| pool(&agent.node, one)));
+        findings.extend(
+            agent
+                .pools
+                .iter()
+                .filter_map(|storage| pool(&agent.node, storage)),
+        );
     }
-    findings.extend(facts.degraded_arrays.iter().map(|one| array(node, one)));
+    findings.extend(facts.degraded_arrays.iter().map(|raid| array(node, raid)));
     for problem in facts.agents.iter().flat_map(|agent| &agent.network) {
         // The agent reports a lost address too, but `address-lost` has the fix.
         if facts.address_missing && problem.check == NETWORK_DRIFT.name {
@@ -83,7 +89,7 @@ fn certificates(node: &str, facts: &NodeFacts, kind: CertificateKind, findings: 
         .iter()
         .filter(|certificate| certificate.kind == kind)
         .partition(|certificate| certificate.error.is_some());
-    // The names of those that a condition holds for, and the first of them.
+    // Returns the names of the certificates that match a predicate, and the first match.
     let select = |from: &[&CertificateFacts], holds: &dyn Fn(&CertificateFacts) -> bool| {
         let chosen: Vec<_> = from.iter().filter(|certificate| holds(certificate)).collect();
         let first = CertificateFacts::clone(chosen.first()?);
@@ -243,7 +249,8 @@ pub(super) fn processes(
     }
 }
 
-/// The API proxy is not ready while a service behind it is not, and names that service.
+/// Whether `process` is an API proxy that is waiting for another of this node's services, which has its own
+/// finding.
 fn waits_for_backend(process: &ProcessFacts, facts: &NodeFacts) -> bool {
     let mut broken = facts
         .processes

@@ -1,4 +1,4 @@
-//! Resources that have outlived their project.
+//! Checks for resources whose project has been deleted.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Disks that are too slow for Raft.
+//! Checks for disks that are too slow for Raft.
 
 use super::list;
 use crate::Finding;
@@ -34,7 +34,8 @@ pub(super) fn all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
     }
 }
 
-/// The advice for an outage of `role`. A slow store still has its data, which the `last_resort` might discard.
+/// Returns the fix for an outage of `role`: `first`, then `last_resort`. If a store of that role is slow, the
+/// text names its disk and omits `last_resort`, which might discard data that the store still has.
 pub(super) fn advice(facts: &ClusterFacts, role: &str, first: &str, last_resort: &str) -> String {
     let of_role = slow(facts).filter(|(_, store)| store.role == role);
     match list(of_role.map(|(node, store)| format!("{} on {node}", store.disk))).as_str() {

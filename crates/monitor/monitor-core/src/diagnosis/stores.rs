@@ -1,4 +1,4 @@
-//! Chainfire and FlareDB.
+//! Checks of Chainfire and FlareDB.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +13,8 @@ use crate::facts::{ClusterFacts, Contact, MemberFacts};
 
 const QUOTA_WARNING_PERCENT: u64 = 70;
 
-/// Whether nodes that could know have tried a read, and none of them succeeded.
+/// Whether at least one node tried a linearizable read and none succeeded. Stopped and isolated nodes are
+/// ignored.
 pub(super) fn lost_quorum(facts: &ClusterFacts) -> bool {
     let able = facts
         .reported()
@@ -32,6 +33,8 @@ pub(super) fn no_quorum(cause: &str, fix: &str) -> Finding {
     )
 }
 
+/// Returns the fix for a lost quorum. It advises against a restore while a majority of members is still
+/// running.
 fn quorum_advice(facts: &ClusterFacts) -> String {
     let processes = facts.reported().flat_map(|(_, own)| &own.processes);
     let (running, stopped): (Vec<_>, Vec<_>) = processes
@@ -57,6 +60,7 @@ fn quorum_advice(facts: &ClusterFacts) -> String {
 
 pub(super) fn chainfire(facts: &ClusterFacts, lost_quorum: bool, findings: &mut Vec<Finding>) {
     let mut responding: BTreeMap<&str, &MemberFacts> = BTreeMap::new();
+    // For each voting member that does not respond: the nodes that observed this.
     let mut silent: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for (machine, own) in facts.reported().filter(|(_, own)| !own.is_isolated()) {
         for member in own.chainfire.iter().flat_map(|chainfire| &chainfire.members) {
@@ -137,7 +141,8 @@ fn alarms(members: &BTreeMap<&str, &MemberFacts>, findings: &mut Vec<Finding>) {
 
 pub(super) fn flaredb(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
     let Some(database) = facts.reported().find_map(|(_, own)| own.flaredb.as_ref()) else {
-        // The leader may be on a node that was not heard.
+        // No node reported a leading placement driver. That proves nothing if the leader may be on a node
+        // that did not report.
         let is_hidden = |contact: &Contact| matches!(contact, Contact::Unmonitored(_));
         let all_heard = !facts.local_only
             && !facts.observer_is_isolated()

@@ -1,4 +1,5 @@
-//! Each fault, planted in the facts of a healthy cluster, raises its finding and no other.
+//! Injects faults into the facts of a healthy cluster, and checks that each raises its own finding and no
+//! other.
 
 use std::collections::BTreeSet;
 
@@ -157,6 +158,7 @@ impl Cluster {
         self.each(|node| change(&mut node.chainfire.as_mut().unwrap().members[index]));
     }
 
+    /// Makes `image` missing on all nodes but the first.
     fn single_copy(&mut self, image: &str) {
         for index in [1, 2] {
             let compute = self.node(index).compute.as_mut().unwrap();
@@ -181,7 +183,7 @@ impl Cluster {
         process
     }
 
-    /// With everything that the others then observe.
+    /// Powers a node off, and applies the effects that the other nodes would observe.
     fn power_off(&mut self, index: usize) {
         self.0.machines[index].contact = Contact::Unreachable("timed out".to_owned());
         self.member(index, |member| member.responding = false);
@@ -206,7 +208,8 @@ impl Cluster {
 
 type Plant = fn(&mut Cluster);
 
-/// The findings as `CHECK@NODE`, words of the first one's cause, and the fault.
+/// Each row holds the expected findings as `CHECK@NODE`, a substring of the first finding's cause, and the
+/// fault to inject.
 const FAULTS: &[(&str, &str, Plant)] = &[
     ("node-down@b", "b (10.0.0.2) is down", |c| c.power_off(1)),
     ("node-down@b", "TLS between a and b", |c| {
@@ -593,7 +596,7 @@ const FAULTS: &[(&str, &str, Plant)] = &[
     }),
 ];
 
-/// Unusual states that are no fault.
+/// Unusual states that must not raise a finding.
 const HARMLESS: &[Plant] = &[
     |_| {},
     |c| c.skew(1, 9),
@@ -631,10 +634,15 @@ const HARMLESS: &[Plant] = &[
     |c| c.node(1).agents.clear(),
     |c| {
         c.compute(|compute| {
-            (compute.backups[0].due_ms, compute.backups[0].running) = (Some(NOW_MS - 7_200_000), true)
+            compute.backups[0].due_ms = Some(NOW_MS - 7_200_000);
+            compute.backups[0].running = true;
         })
     },
-    |c| (c.node(1).disks[0].size_bytes, c.node(1).disks[0].available_bytes) = (8 * GIB, 3 * GIB),
+    |c| {
+        let disk = &mut c.node(1).disks[0];
+        disk.size_bytes = 8 * GIB;
+        disk.available_bytes = 3 * GIB;
+    },
 ];
 
 fn report(plant: Plant) -> HealthReport {
@@ -709,7 +717,7 @@ fn an_isolated_observer_does_not_call_others_down() {
 
 #[test]
 fn a_client_without_a_report_diagnoses_the_api_addresses() {
-    // A header follows the text after `|`.
+    // Any text after `|` is used as the `Hearth-Waiting-For` header.
     let response = |text: &str| Readiness {
         ready: text == "ok",
         waiting_for: text.split_once('|').map(|(_, header)| header.to_owned()),

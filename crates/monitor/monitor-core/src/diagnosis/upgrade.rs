@@ -1,4 +1,4 @@
-//! Upgrades that are not finished.
+//! Checks for unfinished upgrades and outdated builds.
 
 use super::list;
 use crate::Finding;
@@ -7,7 +7,7 @@ use crate::facts::ClusterFacts;
 
 pub(super) fn feature_level(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
     let reports = facts.reported().filter_map(|(_, own)| own.feature_level.as_ref());
-    // The newest build knows most about the others.
+    // Use the report of the newest build, which knows the most about the other builds.
     let Some(status) = reports.max_by_key(|status| (status.newest, status.level)) else {
         return;
     };

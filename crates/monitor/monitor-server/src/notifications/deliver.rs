@@ -13,10 +13,11 @@ use serde_json::json;
 use super::target::Target;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// ntfy turns more than 4096 bytes into an attachment, and Slack splits such a message.
+/// Maximum size of a chat message. ntfy turns more than 4096 bytes into an attachment, and Slack splits such
+/// a message.
 const MAX_CHAT_BYTES: usize = 3500;
 
-/// An error names neither the URL nor the response's body.
+/// Sends `message` to `target`. An error includes neither the URL, which is a secret, nor the response body.
 pub(super) async fn send(target: &Target, message: &Message) -> Result<(), String> {
     if let Some(server) = &target.smtp {
         let mail = Mail {
@@ -97,7 +98,8 @@ fn shortened(text: &str) -> String {
     }
 }
 
-/// In a code block and escaped, so that users' text cannot mention anybody or disguise a link.
+/// Formats a message for Slack. The text is escaped and put in a code block, so that user input cannot
+/// mention anyone or disguise a link.
 fn slack_text(message: &Message) -> String {
     let text = shortened(&message.text)
         .replace('&', "&amp;")

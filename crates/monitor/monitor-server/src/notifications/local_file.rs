@@ -1,4 +1,4 @@
-//! A file that is written in the background, so that a full or hung disk delays no notification.
+//! A file that is written in the background, so that a full or hung disk does not delay notifications.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -12,12 +12,14 @@ const RETRY: Duration = Duration::from_secs(10);
 pub(super) struct LocalFile {
     path: PathBuf,
     contents: watch::Sender<Vec<u8>>,
-    /// Has seen only what was on disk at the start.
+    /// A receiver that has seen only the contents at startup, so that the writer also notices changes made
+    /// before it starts.
     initial: watch::Receiver<Vec<u8>>,
 }
 
 impl LocalFile {
-    /// A file that cannot be read is empty: Chainfire or the other monitors have its contents too.
+    /// Loads the file. An unreadable file is treated as empty, because Chainfire or the other monitors have
+    /// the same data.
     pub(super) fn open(path: PathBuf) -> Self {
         let (contents, initial) = watch::channel(std::fs::read(&path).unwrap_or_default());
         Self {
@@ -36,7 +38,7 @@ impl LocalFile {
             .send_if_modified(|known| std::mem::replace(known, bytes) != *known);
     }
 
-    /// Never returns.
+    /// Writes the file whenever its contents change, and retries on failure. Never returns.
     pub(super) async fn write_changes(&self) {
         let mut changes = self.initial.clone();
         while changes.changed().await.is_ok() {

@@ -1,7 +1,8 @@
 //! Notifications by mail and webhook.
 //!
-//! They matter most when Chainfire is down, so sending does not use it: each monitor has a sealed copy of the settings and its
-//! own ledger on disk, and the first by name that responds to the others is the sender.
+//! Notifications are needed most when Chainfire is down, so sending does not depend on it. Each monitor keeps
+//! an encrypted copy of the settings and its own ledger on disk. Among the monitors that respond to each
+//! other, the first by node name is the sender.
 
 mod deliver;
 mod local_file;

@@ -1,4 +1,5 @@
-//! The periodic round: exchange ledgers with the other monitors, check the cluster, and send what is due.
+//! The notification loop. Each round exchanges ledgers with the other monitors, checks the cluster, and sends
+//! the messages that are due.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -27,9 +28,11 @@ use crate::start::spawn_until_stop;
 
 const PERIOD: Duration = Duration::from_secs(10);
 const PEER_TIMEOUT: Duration = Duration::from_secs(3);
-/// A monitor that has finished no round for this long leaves the sending to the next.
+/// A monitor that has not finished a round for this long tells its peers that it cannot send, so the next one
+/// takes over.
 const STUCK: Duration = Duration::from_secs(90);
-/// Every sixth round.
+/// Minimum interval between heartbeats. It is a little under a minute, so that one is sent in every sixth
+/// round.
 const HEARTBEAT_MS: u64 = 55_000;
 
 #[derive(Debug)]
@@ -41,14 +44,15 @@ pub(crate) struct Notifier {
     is_drill: bool,
 }
 
-/// This monitor's position by name among those that can send. The first checks the cluster.
+/// This monitor's position, by node name, among the monitors that can send. The one at position 0 checks the
+/// cluster.
 #[derive(Clone, Copy)]
 struct Rank {
     own: u32,
     monitors: u32,
 }
 
-/// What monitors tell each other.
+/// The state that monitors exchange.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct PeerState {
@@ -117,7 +121,8 @@ impl Notifier {
     }
 
     async fn run(&self, app: &App) {
-        // The first period is for the node's other processes to start, and for the present sender to notice this one.
+        // Skip the first interval, so that the node's other processes can start and the current sender can
+        // notice this monitor.
         let mut ticks = tokio::time::interval_at(tokio::time::Instant::now() + PERIOD, PERIOD);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -141,7 +146,8 @@ impl Notifier {
             let (facts, report) = &*app.health().await?;
             self.with_ledger(|ledger| ledger.observe(facts, &report.findings));
         }
-        // During the check, a silence may have begun, or another monitor may have returned.
+        // Reload the settings and, before sending, the rank: during the check, a silence may have been
+        // created or another monitor may have come back.
         let settings = self.store.cached()?;
         if !self.own_messages(rank, &settings, &probe).is_empty() {
             let messages = self.own_messages(self.exchange(&probe, &settings).await, &settings, &probe);
@@ -163,7 +169,7 @@ impl Notifier {
         Ok(())
     }
 
-    /// Merges the other monitors' ledgers.
+    /// Merges the other monitors' ledgers into this one, and returns this monitor's rank.
     async fn exchange(&self, probe: &Probe, settings: &Settings) -> Rank {
         let mut rank = Rank { own: 0, monitors: 1 };
         for (node, body) in probe.ask_monitors(paths::LEDGER, PEER_TIMEOUT).await {
@@ -180,7 +186,8 @@ impl Notifier {
         rank
     }
 
-    /// Each failure passes a target to the next monitor, whose node may have a route to it.
+    /// Returns the due messages that this monitor is responsible for. Each failed delivery passes the target
+    /// to the next monitor, whose node may have a route to it.
     fn own_messages<'a>(
         &self,
         rank: Rank,
@@ -222,7 +229,8 @@ impl Notifier {
     }
 
     async fn notify(&self, name: &str, target: &Target, message: &Message) {
-        // A node that is cut off or was removed must not vouch for the cluster.
+        // A heartbeat requires a successful read from Chainfire, so that an isolated or removed node cannot
+        // report the cluster as alive.
         if target.kind == NotificationKind::Heartbeat
             && !matches!(timeout(PEER_TIMEOUT, self.store.read()).await, Ok(Ok(_)))
         {
@@ -238,7 +246,7 @@ impl Notifier {
         self.save();
     }
 
-    /// A success also ends the pause between retries.
+    /// Sends a test notification. A success also resets the target's retry backoff.
     pub(super) async fn test(&self, target: &Target, probe: &Probe) -> Result<(), ApiError> {
         let failed = |message: String| ApiError::new(ErrorKind::FailedPrecondition, message);
         if self.is_drill {

@@ -1,4 +1,4 @@
-//! A stored silence.
+//! The stored form of a silence.
 
 use hearth_service::clock::now_ms;
 use hearth_service::error::ApiError;

@@ -30,7 +30,7 @@ fn not_found(id: &str) -> ApiError {
         .hint("it may have ended; see `hearth notification silence list`")
 }
 
-/// A mistyped name would silence nothing.
+/// Checks that the silence's check, project and node exist, because a mistyped name would silence nothing.
 async fn check_names(app: &App, new: &SilenceCreate) -> Result<(), ApiError> {
     new.check.as_deref().map(known_check).transpose()?;
     if let Some(project) = &new.project

@@ -1,4 +1,4 @@
-//! A silence ends at its time, and hides only what it names.
+//! Tests that a silence expires on time and matches only the alerts that it names.
 
 use access_test::Chainfire;
 use hearth_service::clock::now_ms;

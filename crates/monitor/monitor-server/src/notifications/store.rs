@@ -1,4 +1,5 @@
-//! The targets and silences: one sealed record in Chainfire, and a copy of it on this node.
+//! Stores the notification targets and silences as one encrypted record in Chainfire, with a copy on this
+//! node.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -90,7 +91,7 @@ impl Store {
             .ok_or_else(|| ApiError::new(ErrorKind::Internal, "cannot encrypt the notification settings"))
     }
 
-    /// As last seen; needs no quorum.
+    /// Returns the settings from the local copy, which needs no quorum.
     pub(super) fn cached(&self) -> Result<Settings, ApiError> {
         self.decode(&self.copy.get())
     }
@@ -112,6 +113,8 @@ impl Store {
         Ok(self.read_with_revision().await?.0)
     }
 
+    /// Applies `change` with compare-and-swap, so that a concurrent update is never lost. `change` runs again
+    /// after a conflict. Settings that this node cannot decrypt or parse are never overwritten.
     pub(super) async fn update<T>(
         &self,
         change: impl Fn(&mut Settings) -> Result<T, ApiError>,
@@ -130,7 +133,7 @@ impl Store {
         }
     }
 
-    /// Encrypts the record again after a key rotation.
+    /// Re-encrypts the record if a key rotation has replaced its key.
     pub(super) async fn reseal(&self) -> Result<(), ApiError> {
         let sealed = self.copy.get();
         if sealed.is_empty() || self.sealer()?.open_current(KEY.as_bytes(), &sealed).is_some() {
@@ -139,7 +142,7 @@ impl Store {
         self.update(|_| Ok(())).await
     }
 
-    /// Keeps the copy current. Never returns.
+    /// Watches the record in Chainfire and keeps the local copy up to date. Never returns.
     pub(super) async fn follow(&self) {
         let mut watch = self.client.list_watch(KEY);
         loop {

@@ -20,9 +20,9 @@ const MAX_SECRET_BYTES: usize = 2048;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Target {
-    /// Tells it from an earlier target of its name.
+    /// Distinguishes this target from an earlier one with the same name.
     pub(super) id: String,
-    /// When it was created or last enabled. It gets no earlier events.
+    /// When the target was created or last enabled. Earlier events are not sent to it.
     pub(super) since_ms: u64,
     pub(super) kind: NotificationKind,
     pub(super) enabled: bool,
@@ -51,7 +51,8 @@ impl Target {
         empty.updated(settings.clone())
     }
 
-    /// A server is replaced together with its secret, so that a stored secret cannot be diverted to another host.
+    /// Applies an update and validates the result. A server is always replaced together with its secret, so
+    /// that a stored secret cannot be redirected to another host.
     pub(super) fn updated(self, new: NotificationSettings) -> Result<Self, ApiError> {
         new.checks
             .iter()
@@ -115,14 +116,15 @@ impl Target {
         Ok(())
     }
 
+    /// Whether the alert passes the target's severity and check filters.
     pub(super) fn wants(&self, alert: &Alert) -> bool {
-        // Critical sorts first.
+        // `Critical` orders before `Warning`, so `<=` means "at least as severe".
         alert.severity <= self.min_severity
             && (self.checks.is_empty() || self.checks.contains(&alert.check))
             && !self.exclude_checks.contains(&alert.check)
     }
 
-    /// Without secrets and delivery status.
+    /// Converts the target to its API representation, without secrets or delivery status.
     pub(super) fn into_view(self, name: &str) -> NotificationTarget {
         let mut view = NotificationTarget::default();
         let url = self.endpoint.and_then(|endpoint| Url::parse(&endpoint.url).ok());
@@ -139,7 +141,7 @@ impl Target {
     }
 }
 
-/// The errors quote nothing, because the URL is a secret.
+/// Validates an endpoint. The errors do not quote the input, because the URL is a secret.
 fn check_endpoint(endpoint: &NotificationEndpoint) -> Result<(), ApiError> {
     let is_plain = endpoint.url.len() <= MAX_SECRET_BYTES && !endpoint.url.contains(char::is_whitespace);
     let url = Url::parse(&endpoint.url)
