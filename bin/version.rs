@@ -1,4 +1,5 @@
-//! Part of both programs' build scripts: sets `HEARTH_VERSION` to the file `VERSION` and the commit.
+//! Shared by the build scripts of `hearth` and `hearthd`. Sets `HEARTH_VERSION` to the contents of the file
+//! `VERSION`, followed by the commit.
 
 use std::path::Path;
 use std::process::Command;
@@ -14,9 +15,10 @@ pub(crate) fn emit() {
     );
 }
 
-/// Debug builds name no commit, so that a commit does not rebuild them.
+/// Returns the checked-out commit. Debug builds get `None`, so that making a commit does not trigger a
+/// rebuild.
 fn checked_out() -> Option<String> {
-    // Not `PROFILE`: `dist` inherits from `dev`.
+    // `PROFILE` cannot be used here, because the `dist` profile inherits from `dev`.
     if std::env::var_os("CARGO_CFG_DEBUG_ASSERTIONS").is_some() {
         return None;
     }
@@ -30,7 +32,7 @@ fn checked_out() -> Option<String> {
 }
 
 fn rev_parse(arguments: &[&str]) -> Option<String> {
-    // An unpacked source archive may lie inside another repository.
+    // Name the git directory explicitly, because a source archive may be unpacked inside another repository.
     let output = Command::new("git")
         .args(["--git-dir=../../.git", "rev-parse"])
         .args(arguments)

@@ -1,4 +1,4 @@
-//! Lists the sources of the tiny guest image, which `hearth up` carries so that it can build the image outside a checkout.
+//! Embeds the sources of the tiny guest image, so that `hearth up` can build the image outside a checkout.
 
 use std::fmt::Write;
 use std::path::{Path, PathBuf};

@@ -1,5 +1,5 @@
-//! Compresses the web console's committed build (`console/dist`) and the manual, and lists their files for `src/roles.rs`.
-//! Also chooses the format of relocations.
+//! Compresses the web console's committed build (`console/dist`) and the manual, and generates the asset
+//! table that `src/roles.rs` embeds. Also enables packed relocations where they are supported.
 
 use std::error::Error;
 use std::fmt::Write as _;
@@ -13,10 +13,10 @@ use flate2::write::GzEncoder;
 #[path = "../version.rs"]
 mod version;
 
-/// Cargo runs this in the package's directory.
+/// The workspace root, relative to the package directory in which cargo runs this script.
 const ROOT: &str = "../..";
 const DIST: &str = "console/dist";
-/// `nix/package.nix` lists these too.
+/// The files to embed. Keep this in sync with `nix/package.nix`.
 const SOURCES: [&str; 5] = [
     DIST,
     "docs/README.md",
@@ -28,7 +28,7 @@ const SOURCES: [&str; 5] = [
 fn main() -> Result<(), Box<dyn Error>> {
     version::emit();
     if has_packed_relocations() {
-        // The plain table takes 10 MiB, which every process reads at its start.
+        // An unpacked relocation table takes 10 MiB, which every process reads at startup.
         println!("cargo::rustc-link-arg-bins=-Wl,-z,pack-relative-relocs");
     }
     let out = PathBuf::from(std::env::var_os("OUT_DIR").ok_or("OUT_DIR is not set")?);
@@ -61,7 +61,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(std::fs::write(out.join("console.rs"), table + "]")?)
 }
 
-/// Whether the target's loader reads `DT_RELR`, as glibc's does since 2.36. That is known only for a native build.
+/// Returns whether the target's loader supports `DT_RELR`, as glibc does since 2.36. This can be determined
+/// only for a native build.
 fn has_packed_relocations() -> bool {
     let glibc = || {
         let output = Command::new("getconf").arg("GNU_LIBC_VERSION").output().ok()?;

@@ -1,5 +1,8 @@
-//! Gets a process the certificate that it lacks: its role is new on this node, the public name has changed, or the one that it
-//! has is outside its validity because the machine was off or its clock was wrong.
+//! Ensures that a process has a usable certificate.
+//!
+//! A new one is needed when the role is new on this node, when the public name has changed, or when the
+//! current certificate has lapsed: it is outside its validity period because the machine was off or its clock
+//! was wrong.
 
 use std::time::{Duration, Instant};
 
@@ -16,10 +19,10 @@ use kindling_client::renewal::reissue;
 const AEGIS_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How often a running process compares its certificate with the clock.
+/// How often a running process checks that its certificate is still valid.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Replaces a lapsed certificate without Aegis, which would refuse it.
+/// Replaces a lapsed certificate. This bypasses Aegis, which would reject the lapsed certificate.
 async fn renew_lapsed(layout: &Layout, identity: &Identity) -> Result<()> {
     if !pki::is_lapsed(layout, identity) {
         return Ok(());
@@ -33,7 +36,8 @@ async fn renew_lapsed(layout: &Layout, identity: &Identity) -> Result<()> {
             .map(|endpoint| format!("https://{endpoint}"));
         let urls = Vec::from_iter(urls).join(",");
         reissue(&urls, identity).await?;
-        // The supervisor probes with this one, and starts its process only after the relay is ready.
+        // Renew the operator certificate too. The supervisor needs it for readiness probes, and starts the
+        // process that owns it only after the relay is ready.
         let operator = Identity::load(&layout.tls(&layout.operator()))?;
         if identity.files() == &layout.tls("relay") && pki::is_lapsed(layout, &operator) {
             reissue(&urls, &operator).await?;
@@ -43,7 +47,8 @@ async fn renew_lapsed(layout: &Layout, identity: &Identity) -> Result<()> {
     Ok(())
 }
 
-/// Keeps the certificate valid when the clock is set while the process runs.
+/// Spawns a task that replaces the certificate if it lapses, which can happen when the clock is set while the
+/// process runs.
 pub(crate) fn spawn_lapse_check(layout: Layout, process: &Process, tasks: &Tasks) {
     let Ok(identity) = Identity::load(&layout.tls(&process.name)) else {
         return;
@@ -71,7 +76,8 @@ pub(crate) fn spawn_lapse_check(layout: Layout, process: &Process, tasks: &Tasks
     });
 }
 
-/// Fails only if the process is left without any certificate.
+/// Obtains a certificate at startup if the process has none, or if its certificate lacks the current public
+/// name. Fails only if the process is left without any certificate.
 pub(crate) async fn ensure(layout: &Layout, process: &Process) -> Result<()> {
     if let Err(error) = pki::renew_lapsed(layout) {
         tracing::warn!(
@@ -80,7 +86,7 @@ pub(crate) async fn ensure(layout: &Layout, process: &Process) -> Result<()> {
         );
     }
     let has_one = Identity::load(&layout.tls(&process.name)).is_ok();
-    // Renewing is the job of the running process.
+    // Routine renewal is left to the running process.
     if has_one && (!process.role.public || pki::is_current(layout, process)) {
         return Ok(());
     }
@@ -116,7 +122,8 @@ pub(crate) async fn ensure(layout: &Layout, process: &Process) -> Result<()> {
     Ok(())
 }
 
-/// A node that has just joined has no CA key. Aegis issues any service's certificate to Kindling, and a node's to that node.
+/// Requests a certificate from Aegis, because a node that has just joined has no CA key. Aegis issues any
+/// service's certificate to Kindling, and a node's certificate to that node.
 async fn request(layout: &Layout, process: &Process) -> Result<()> {
     let (key, csr) = signing_request(&process.identity)?;
     let client = |certificate: &str| {
@@ -144,7 +151,8 @@ async fn request(layout: &Layout, process: &Process) -> Result<()> {
         let aegis = AegisClient::with_identity(&peers.collect::<Vec<_>>().join(","), &identity)?;
         aegis.renew_certificate(&RenewRequest { csr }).await?
     };
-    // A crash in between leaves a pair that does not load, which the next start replaces.
+    // A crash between the two writes leaves a key and certificate that fail to load, and the next start
+    // replaces them.
     let files = layout.tls(&process.name);
     write_private(&files.key, key.as_bytes())?;
     Ok(write_private(&files.cert, response.certificate.as_bytes())?)

@@ -1,7 +1,8 @@
-//! `hearthd chainfire-tool`: work on Chainfire members that do not run. `hearth chainfire` runs it as a child, because
-//! the command line links no server.
+//! `hearthd chainfire-tool`: offline operations on stopped Chainfire members. `hearth chainfire` runs it as a
+//! child process, because the CLI does not link any server.
 //!
-//! Answers with one JSON value on standard output: the result, or `{"error": .., "kind": ..}` with a non-zero exit.
+//! Prints one JSON value to standard output: the result, or `{"error": .., "kind": ..}` with a non-zero exit
+//! status.
 
 use std::path::PathBuf;
 use std::time::SystemTime;
@@ -60,7 +61,7 @@ struct Failed {
     kind: &'static str,
 }
 
-/// Kinds as the command line names them.
+/// Classifies an error, using the CLI's names for error kinds.
 fn kind(error: &anyhow::Error) -> &'static str {
     match error.downcast_ref::<OfflineError>() {
         Some(OfflineError::Backup(error)) => backup_kind(error),
@@ -85,6 +86,7 @@ fn backup_kind(error: &BackupError) -> &'static str {
     }
 }
 
+/// Runs the tool and prints its JSON response. Returns whether it succeeded.
 pub(crate) fn run(tool: Tool) -> Result<bool> {
     let (text, well) = match answer(tool) {
         Ok(value) => (value, true),
@@ -165,7 +167,8 @@ fn load(paths: &[PathBuf]) -> Result<Vec<Config>> {
         .collect()
 }
 
-/// A cluster whose majority answers is not to be replaced by another one.
+/// Fails if another member reports a leader. That cluster still has a quorum, and a recovery would create a
+/// second one beside it.
 fn refuse_when_others_live(configs: &[Config]) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -186,7 +189,7 @@ fn refuse_when_others_live(configs: &[Config]) -> Result<()> {
     Ok(())
 }
 
-/// `20260131T235959Z`, for names of folders.
+/// Formats a time like `20260131T235959Z`, for use in directory names.
 fn utc(now: SystemTime) -> String {
     let seconds = now
         .duration_since(SystemTime::UNIX_EPOCH)
@@ -202,7 +205,8 @@ fn utc(now: SystemTime) -> String {
     )
 }
 
-/// The Gregorian date of a day since 1970. Counted in years that begin in March, so that the leap day is the last.
+/// Converts days since 1970-01-01 to a Gregorian year, month and day. The calculation uses years that begin
+/// in March, so that the leap day comes last.
 fn civil(days: u64) -> (u64, u64, u64) {
     let days = days + 719_468;
     let era = days / 146_097;

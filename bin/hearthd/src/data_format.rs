@@ -1,8 +1,9 @@
 //! The version of each role's data directory.
 //!
-//! The file `FORMAT` in a data directory versions everything in it that has no version of its own. It is checked before the
-//! role opens anything, because opening a Raft log or a storage engine already writes to it.
-//! docs/guides/formats.md says how to introduce a new version.
+//! The file `FORMAT` in a data directory versions everything in it that has no version of its own. The
+//! constants below list what that covers for each role. The version is checked before the role opens
+//! anything, because opening a Raft log or a storage engine already writes to it. See docs/guides/formats.md
+//! for how to introduce a new version.
 
 use hearth_service::format::Format;
 
@@ -22,5 +23,5 @@ pub(crate) const PLASMAVMC: Format = Format::new("the PlasmaVMC data directory",
 pub(crate) const AGENT: Format = Format::new("the agent's data directory", 1);
 /// The lease state.
 pub(crate) const GUARD: Format = Format::new("the guard's data directory", 1);
-/// Of the roles that store nothing locally yet.
+/// Shared by the roles that do not store anything locally.
 pub(crate) const STATELESS: Format = Format::new("the data directory", 1);

@@ -1,4 +1,5 @@
-//! `hearthd etcd`: Chainfire in place of etcd. It has etcd's command line, so clap does not see its arguments.
+//! `hearthd etcd`: runs Chainfire as a drop-in replacement for etcd. It takes etcd's command line, so its
+//! arguments bypass clap.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -9,14 +10,14 @@ use crate::data_format::CHAINFIRE;
 
 const NAME: &str = "etcd";
 
-/// etcd's arguments, if the program was started as `hearthd etcd` or through a link named `etcd`.
+/// Returns etcd's arguments if the program was started as `hearthd etcd` or through a link named `etcd`.
 pub(crate) fn arguments() -> Option<Vec<OsString>> {
     let mut arguments = std::env::args_os();
     let is_linked = Path::new(&arguments.next()?).file_name()? == NAME;
     (is_linked || arguments.next()? == NAME).then(|| arguments.collect())
 }
 
-/// The entry in `hearthd --help`.
+/// Returns the subcommand's entry for `hearthd --help`.
 pub(crate) fn command() -> clap::Command {
     clap::Command::new(NAME)
         .about("Run Chainfire in place of etcd, with etcd's flags (see `hearthd etcd --help`)")

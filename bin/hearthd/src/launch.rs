@@ -1,4 +1,4 @@
-//! Validates, prints or runs the configuration of one process.
+//! Loads the configuration of one process, and validates it, prints it or runs the role with it.
 
 use std::future::Future;
 use std::path::Path;
@@ -17,11 +17,12 @@ use serde::{Deserialize, Serialize};
 use crate::source::{self, Source};
 use crate::{RoleArgs, certificate, roles, stored, supervise};
 
-/// Roles with little work and no deadline; several workers would only wake each other. Not the guard: a certificate renewal
-/// on a slow disk would block its lease renewals.
+/// Roles that run on a single-threaded runtime. They have little work and no deadlines, so several workers
+/// would only wake each other. The guard is excluded, because a certificate renewal on a slow disk would
+/// block its lease renewals.
 const SINGLE_THREADED: [&str; 3] = ["metrics", "monitor", "node-monitor"];
 
-/// What to do with a process's configuration, once its type is known.
+/// An action to perform on a process's configuration. `roles::dispatch` supplies the configuration's type.
 pub(crate) struct Job<'a> {
     pub(crate) role: &'static Role,
     source: &'a Source,
@@ -42,7 +43,7 @@ struct Common {
     tls: TlsConfig,
 }
 
-/// `hearthd ROLE`.
+/// Implements `hearthd ROLE`.
 pub(crate) fn run(role: &'static Role, args: &RoleArgs) -> Result<()> {
     let (source, path) = match (&args.config, &args.node) {
         (Some(file), _) => (Source::of_config(role, file)?, file),
@@ -70,7 +71,7 @@ pub(crate) fn run(role: &'static Role, args: &RoleArgs) -> Result<()> {
     Ok(())
 }
 
-/// `hearthd validate`.
+/// Implements `hearthd validate`.
 pub(crate) fn validate(spec: &Path, data: Option<&Path>, spec_only: bool) -> Result<()> {
     let layout = source::load_node(spec, data)?;
     let processes = layout.processes();
@@ -110,7 +111,8 @@ impl Job<'_> {
                 let group = tasks.clone();
                 tasks.spawn("role", Kind::Critical, async move {
                     run(config, group.clone()).await?;
-                    // A role may return once its tasks run; they end with the group.
+                    // A role may return as soon as it has spawned its tasks. Keep this critical task alive
+                    // until the group stops.
                     group.stopping().await;
                     Ok(())
                 });
@@ -127,12 +129,12 @@ impl Job<'_> {
         format.check_directory(&service.data_dir)?;
         hearth_service::telemetry::init(&service);
         stored::wait(self.role, self.source, &service);
-        // The directory may have appeared meanwhile.
+        // Check again, because the directory may have been restored during the wait.
         format.check_directory(&service.data_dir)?;
         crate::log_rotation::start();
         durable::create_dir_all(&service.data_dir, durable::DEFAULT_DIR)
             .with_context(|| format!("cannot create the data directory {}", service.data_dir.display()))?;
-        // A crash may have left a renewed certificate half in place.
+        // A crash may have left a renewed certificate only partly installed.
         iam_client::certs::recover(&tls).context("cannot finish the renewal of the certificate")?;
         tracing::info!(
             service = service.name,
@@ -163,7 +165,7 @@ impl Job<'_> {
             if let Some(aegis) = &service.renew_certificate_at {
                 match Identity::load(&tls) {
                     Ok(identity) => iam_client::certs::spawn_renewer(identity, &service.name, aegis, &tasks),
-                    // The role reads the same files and fails for the same reason.
+                    // The role loads the same files, so it will report this error itself.
                     Err(error) => tracing::debug!(%error, "no renewal"),
                 }
             }
@@ -181,7 +183,7 @@ impl Job<'_> {
                 .run_until_signal(Duration::from_secs(service.shutdown_grace_s))
                 .await
         });
-        // Leftover blocking work, such as a file read, must not hold the process.
+        // Leftover blocking work, such as a file read, must not keep the process from exiting.
         runtime.shutdown_timeout(Duration::from_secs(1));
         match &outcome {
             Ok(()) => tracing::info!(service = service.name, "stopped"),

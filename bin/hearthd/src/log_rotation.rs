@@ -12,15 +12,15 @@ use std::time::Duration;
 use hearth_disk::durable;
 
 const LIMIT_BYTES: u64 = 16 << 20;
-/// `NAME.log.1` to `NAME.log.3`.
+/// Number of rotated files to keep: `NAME.log.1` to `NAME.log.3`.
 const OLD_FILES: u32 = 3;
-/// Shortest time between two checks. Each log line asks for one.
+/// Minimum time between two size checks. Every log line triggers a check.
 const MIN_PAUSE: Duration = Duration::from_secs(2);
-/// Longest wait for a log line: child processes write to the file too.
+/// Maximum time to wait for a log line before checking anyway, because child processes write to the file too.
 const MAX_WAIT: Duration = Duration::from_secs(20);
 const STDERR: &str = "/proc/self/fd/2";
 
-/// Renames a log that is above the limit, and drops the oldest one.
+/// Rotates `log` if it exceeds the size limit, discarding the oldest rotated file.
 pub(crate) fn rotate_if_large(log: &Path) -> io::Result<()> {
     if !fs::metadata(log).is_ok_and(|file| file.len() > LIMIT_BYTES) {
         return Ok(());
@@ -32,7 +32,8 @@ pub(crate) fn rotate_if_large(log: &Path) -> io::Result<()> {
     durable::rename_volatile(log, &old(1))
 }
 
-/// Starts rotating, if standard error is a file `log/NAME.log`. The journal and terminals are left alone.
+/// Starts the rotation thread if standard error is a file named `log/NAME.log`. Does nothing for the journal
+/// or a terminal.
 pub(crate) fn start() {
     let is_log = |path: &PathBuf| {
         path.extension().is_some_and(|extension| extension == "log")
@@ -62,7 +63,8 @@ pub(crate) fn start() {
     }
 }
 
-/// Also follows a log that the operator has moved or deleted.
+/// Reopens standard output and error if `log` is no longer the open file, because it was rotated, or moved or
+/// deleted by the operator.
 fn reopen_if_moved(log: &Path) -> io::Result<()> {
     let open = fs::metadata(STDERR)?.ino();
     if fs::metadata(log).is_ok_and(|file| file.ino() == open) {

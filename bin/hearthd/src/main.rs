@@ -1,10 +1,16 @@
-//! `hearthd`: every server of Hearth, one process per role, and the supervisor that starts them.
+//! `hearthd`: all of Hearth's servers, one process per role, and the supervisor that starts them.
 //!
-//! Does not know: what a role does. It derives a role's configuration from the node spec, starts logging, hands the
-//! configuration to the role's crate, and turns signals into an orderly shutdown.
-//! Entry points: `hearthd ROLE --node FILE` or `--config FILE` (see `roles`), `hearthd supervise --data-dir DIR`,
-//! `hearthd process NAME --data-dir DIR`, `hearthd validate --node FILE`.
-//! Invariants: one role per process; a role's failure is a non-zero exit, so that the supervisor or systemd sees it.
+//! This crate contains no role logic. It derives a role's configuration from the node spec, starts logging,
+//! passes the configuration to the role's crate, and turns signals into an orderly shutdown.
+//!
+//! Entry points:
+//! - `hearthd ROLE --node FILE` or `--config FILE` (see `roles`)
+//! - `hearthd supervise --data-dir DIR`
+//! - `hearthd process NAME --data-dir DIR`
+//! - `hearthd validate --node FILE`
+//!
+//! Each process runs exactly one role. A role's failure results in a non-zero exit, so that the supervisor or
+//! systemd notices it.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -98,7 +104,7 @@ enum Command {
     ChainfireTool(chainfire_tool::Tool),
 }
 
-// The arguments of every role.
+// The arguments that all roles share.
 #[derive(Args)]
 #[command(group = ArgGroup::new("source").required(true))]
 struct RoleArgs {
@@ -175,7 +181,7 @@ fn run() -> Result<ExitCode> {
             println!("{}", serde_json::to_string(&report)?);
         }
         Command::ChainfireTool(tool) => {
-            // It has already reported the reason to the program that called it.
+            // The tool has already printed the error as JSON for its caller.
             if !chainfire_tool::run(tool)? {
                 return Ok(ExitCode::FAILURE);
             }
@@ -187,7 +193,7 @@ fn run() -> Result<ExitCode> {
 fn main() -> ExitCode {
     hearth_service::set_version(env!("HEARTH_VERSION"));
     run().unwrap_or_else(|error| {
-        // The one place where the whole chain is printed.
+        // This is the only place where the whole error chain is printed.
         eprintln!("error: {error:#}");
         ExitCode::FAILURE
     })

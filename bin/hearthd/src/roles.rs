@@ -1,14 +1,15 @@
-//! The crate behind each row of the role table (`hearth_node::roles`).
+//! Maps each role in `hearth_node::roles` to the crate that implements it.
 
 use anyhow::{Result, bail};
 
 use crate::data_format::{AEGIS, AGENT, CHAINFIRE, FLAREDB, FLASHDNS, GUARD, KINDLING, PLASMAVMC, STATELESS};
 use crate::launch::Job;
 
-/// The files of the web console, as `build.rs` lists them.
+/// The web console's files, embedded by `build.rs`.
 static CONSOLE: &[hearth_proxy::Asset] = include!(concat!(env!("OUT_DIR"), "/console.rs"));
 
-/// Runs `job` with its role's data format and entry point. The configuration reference reads these arms.
+/// Runs `job` with its role's data format and entry point. The generator of the configuration reference
+/// parses these match arms.
 pub(crate) fn dispatch(job: Job<'_>) -> Result<()> {
     match job.role.name {
         "chainfire" => job.run(CHAINFIRE, chainfire_server::run),

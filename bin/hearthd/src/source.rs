@@ -1,4 +1,4 @@
-//! Where a process's configuration comes from.
+//! Locates and loads a process's configuration, from a standalone file or from the node spec.
 
 use std::path::{Path, PathBuf};
 
@@ -8,9 +8,9 @@ use hearth_service::config;
 use serde::de::DeserializeOwned;
 
 pub(crate) enum Source {
-    /// A file that belongs to no node.
+    /// A standalone configuration file that is not part of a node.
     File(PathBuf),
-    /// A process of a node.
+    /// A configuration that is derived from the node spec.
     Node(Box<NodeProcess>),
 }
 
@@ -22,7 +22,8 @@ pub(crate) struct NodeProcess {
 }
 
 impl NodeProcess {
-    /// Lets `hearth config` tell which processes need a restart.
+    /// Records the configuration that the process runs with, so that `hearth config` can determine which
+    /// processes need a restart.
     pub(crate) fn record_config(&self) -> Result<()> {
         let text = self.layout.config(&self.process)?.to_string();
         Ok(std::fs::write(
@@ -32,14 +33,15 @@ impl NodeProcess {
     }
 }
 
-/// The data directory whose `conf/` holds this file.
+/// Returns the data directory whose `conf/` contains `file`.
 fn data_dir_of(file: &Path) -> Option<PathBuf> {
     let file = std::path::absolute(file).ok()?;
     let conf = file.parent().filter(|parent| parent.ends_with("conf"))?;
     Some(conf.parent()?.to_owned())
 }
 
-/// The node of a spec file. A data directory of release 0.1.0 has no such file yet, and its spec is inferred.
+/// Loads a node's layout from its spec file. A data directory of release 0.1.0 has no spec file, so its spec
+/// is inferred.
 pub(crate) fn load_node(spec: &Path, data: Option<&Path>) -> Result<Layout> {
     let data = data
         .map(Path::to_owned)
@@ -71,8 +73,8 @@ impl Source {
         }))
     }
 
-    /// `--config`. The supervisor of release 0.1.0 starts newer builds this way, so a file in a node's `conf/` stands for
-    /// that node's process.
+    /// Resolves `--config`. A file in a node's `conf/` is treated as that node's process, because the
+    /// supervisor of release 0.1.0 starts newer builds this way.
     pub(crate) fn of_config(role: &Role, file: &Path) -> Result<Self> {
         let is_toml = file.extension().is_some_and(|extension| extension == "toml");
         if let Some(data) = data_dir_of(file).filter(|data| is_toml && Layout::exists(data)) {
@@ -88,7 +90,7 @@ impl Source {
         Ok(Self::File(file.to_owned()))
     }
 
-    /// `--node` and `--process`.
+    /// Resolves `--node` and `--process`.
     pub(crate) fn of_spec(role: &Role, spec: &Path, name: Option<&str>) -> Result<Self> {
         let layout = load_node(spec, None)?;
         let all = layout.processes_of(role.name);
@@ -132,7 +134,7 @@ impl Source {
                     one_line(error)
                 );
             }
-            // Parsing the file alone gives the line number.
+            // Parse the file on its own, to get an error with a line number.
             match config::load::<C>(&file) {
                 Err(error) => error.into(),
                 Ok(_) => anyhow!(

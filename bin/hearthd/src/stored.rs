@@ -1,4 +1,5 @@
-//! Keeps a process from creating its store a second time (see `hearth_node::stored`).
+//! Prevents a process from creating a new, empty store after its existing one has gone missing (see
+//! `hearth_node::stored`).
 
 use std::path::Path;
 use std::time::Duration;
@@ -11,10 +12,11 @@ use hearth_service::tasks::{Kind, Tasks, chain};
 use crate::source::Source;
 
 const POLL: Duration = Duration::from_millis(500);
-/// A directory that comes back by a copy must be whole before it is opened, so its size has to rest for this long.
+/// How long the size of a restored directory must stay constant before it is opened, so that a copy in
+/// progress can finish.
 const SETTLE: Duration = Duration::from_secs(2);
 
-/// Blocks while a store that the process once had is missing. Writes nothing into its directory.
+/// Blocks while a store that the process previously had is missing. Does not write to the store's directory.
 pub(crate) fn wait(role: &Role, source: &Source, service: &ServiceConfig) {
     let missing = || match source {
         Source::Node(node) => node
@@ -51,7 +53,7 @@ fn size_of_tree(dir: &Path) -> u64 {
         .sum()
 }
 
-/// Records the process's store as soon as it exists.
+/// Spawns a task that records that the process has a store, as soon as the store exists.
 pub(crate) fn spawn_recorder(layout: Layout, process: Process, tasks: &Tasks) {
     let stop = tasks.clone();
     tasks.spawn("record store", Kind::Background, async move {
@@ -66,7 +68,8 @@ pub(crate) fn spawn_recorder(layout: Layout, process: Process, tasks: &Tasks) {
     });
 }
 
-/// On a full disk, takes space from the reserves of the node's Chainfire members.
+/// Frees space on a full disk by calling `release` on the disk reserve of each of the node's Chainfire
+/// members.
 pub(crate) fn make_room(data_dir: &Path, release: fn(&Path)) {
     let Ok(layout) = Layout::load(data_dir) else {
         return;

@@ -1,4 +1,4 @@
-//! `hearthd` as a program.
+//! Integration tests for the `hearthd` binary.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 mod nix_ports;

@@ -1,4 +1,4 @@
-//! The ports that NixOS's `openFirewall` opens follow the role table.
+//! Checks that the ports which NixOS's `openFirewall` opens match the role table.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ fn nixos_opens_every_client_port() {
         .iter()
         .filter(|role| role.exposed)
         .flat_map(|role| role.ports);
-    // Only the cluster's machines use these two.
+    // These two ports are used only between the cluster's nodes.
     let clients = exposed.filter(|port| ![CHAINFIRE_PEER, RELAY].contains(port));
     let ports = Vec::from_iter(clients.map(|port| port.standard).collect::<BTreeSet<_>>());
     expect_test::expect_file!["../../../nix/lib/ports.json"].assert_eq(&format!("{ports:?}\n"));

@@ -55,7 +55,8 @@ impl Sources {
         Self(files)
     }
 
-    /// The deserializable type `name` whose path shares the most with `near`; `config.rs` wins ties.
+    /// Finds the deserializable type `name` whose file shares the longest path prefix with `near`. Ties go to
+    /// `config.rs`.
     fn find(&self, name: &str, near: &Path) -> Option<(&Path, &Item)> {
         let defines = |item: &&Item| match item {
             Item::Struct(item) => item.ident == name && tokens(&item.attrs, "derive").contains("Deserialize"),
@@ -86,6 +87,7 @@ impl Sources {
     }
 }
 
+/// Returns the concatenated source text of the attributes called `name`.
 fn tokens(attributes: &[Attribute], name: &str) -> String {
     let named = attributes
         .iter()
@@ -106,13 +108,13 @@ fn description(attributes: &[Attribute]) -> String {
         _ => None,
     };
     let text = attributes.iter().filter_map(line).collect::<Vec<_>>().join(" ");
-    // Links to Rust items mean nothing in the guide.
+    // Strip intra-doc links, which do not work in the guide.
     text.replace(" [`", " `")
         .replace("`] ", "` ")
         .replace("`].", "`.")
 }
 
-/// The name of a type inside `Option` and `Vec`, and those wrappers.
+/// Strips `Option` and `Vec` from a type. Returns the inner type's name and the wrappers, outermost first.
 fn unwrapped(ty: &Type) -> (String, Vec<String>) {
     let Type::Path(path) = ty else {
         return Default::default();
@@ -128,7 +130,8 @@ fn unwrapped(ty: &Type) -> (String, Vec<String>) {
     (last.ident.to_string(), vec![])
 }
 
-/// The values of a table: all that are in effect, and those of them that the spec derives.
+/// The values of a configuration table: the effective ones, and the subset that is derived from the node
+/// spec.
 #[derive(Clone, Copy, Default)]
 struct Values<'a> {
     effective: Option<&'a Value>,
@@ -187,8 +190,9 @@ fn describe(
                 write!(text, " One of {}.", names.collect::<Vec<_>>().join(", ")).unwrap();
             }
         }
-        let is_optional =
-            all_optional || serde.contains("default") || wrappers.first().is_some_and(|w| w == "Option");
+        let is_optional = all_optional
+            || serde.contains("default")
+            || wrappers.first().is_some_and(|outermost| outermost == "Option");
         let default = match (values.derived, values.effective) {
             (Some(_), _) if table.is_some() => "derived".to_owned(),
             (_, Some(Value::Table(_))) if table.is_some() => String::new(),
@@ -228,7 +232,7 @@ fn snake_case(name: &str) -> String {
     words.collect::<String>().trim_start_matches('_').to_lowercase()
 }
 
-/// The effective and the derived configuration of a role on an example node that runs it.
+/// Returns the effective and the derived configuration of a role on an example node that runs it.
 fn example(role: &Role) -> (Value, Value) {
     let data = tempfile::tempdir().unwrap();
     let path = SpecFile::path(data.path());
@@ -259,7 +263,7 @@ fn example(role: &Role) -> (Value, Value) {
     )
 }
 
-/// The `Config` of the function that `src/roles.rs` runs for a role.
+/// Finds the `Config` struct of the function that `src/roles.rs` runs for `role`.
 fn config_of<'a>(sources: &'a Sources, role: &Role) -> (&'a Path, &'a Item) {
     let (_, arm) = include_str!("../src/roles.rs")
         .split_once(&format!("\"{}\" =>", role.name))

@@ -1,4 +1,4 @@
-//! The supervisor as a program: start order, restarts, adoption, upgrades and shutdown.
+//! Integration tests for the supervisor: start order, restarts, adoption, upgrades and shutdown.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -16,7 +16,8 @@ use test_env::wait;
 
 const LIMIT: Duration = Duration::from_secs(20);
 
-/// A data folder whose processes are shells that sleep, and the socket that makes stage 1 ready.
+/// A data directory whose plan consists of sleeping shell processes. Stage 1 becomes ready when the test
+/// binds `first.sock`.
 struct Folder {
     dir: tempfile::TempDir,
     supervisors: Vec<Child>,
@@ -27,7 +28,7 @@ impl Folder {
         Folder::running("exec sleep 1000")
     }
 
-    /// Each process runs `script` after its first line of output.
+    /// Creates a node on which each process prints one line and then runs `script`.
     fn running(script: &str) -> Folder {
         let dir = tempfile::tempdir().unwrap();
         let data = dir.path();
@@ -83,6 +84,7 @@ impl Folder {
         text.split(' ').next()?.parse().ok()
     }
 
+    /// Waits until the pid file of `name` holds a pid that differs from `other_than`, and returns that pid.
     fn wait_for(&self, name: &str, other_than: Option<u32>) -> u32 {
         wait(name, || self.pid(name).filter(|pid| Some(*pid) != other_than))
     }
@@ -95,7 +97,8 @@ impl Drop for Folder {
             let _ = child.wait();
         }
         for name in ["first", "second", "late", "kindling", "added"] {
-            // The file outlives its process, whose pid may be reused.
+            // A pid file outlives its process and the pid may be reused, so compare the start time before
+            // killing.
             let text = fs::read_to_string(self.path(&format!("run/{name}.pid"))).unwrap_or_default();
             let is_same =
                 |pid: &u32| start_time(*pid).is_some_and(|start| text == format!("{pid} {start}\n"));
@@ -114,7 +117,7 @@ fn signal(pid: u32, signal: Signal) {
     let _ = kill(Pid::from_raw(i32::try_from(pid).unwrap()), signal);
 }
 
-/// `None` if the process has exited.
+/// Returns the start time of a process, or `None` if it has exited.
 fn start_time(pid: u32) -> Option<String> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
@@ -141,7 +144,7 @@ fn starts_in_order_restarts_what_dies_and_stops_everything() {
 
     let _ready = UnixListener::bind(folder.path("first.sock")).unwrap();
     let late = folder.wait_for("late", None);
-    wait("late's line in its log", || {
+    wait("the output of `late` in its log", || {
         let log = fs::read_to_string(folder.path("log/late.log")).ok()?;
         log.contains("late is here").then_some(())
     });
@@ -178,13 +181,13 @@ fn a_process_that_ignores_sigterm_is_killed_after_20_seconds() {
     let mut folder = Folder::running(r#"trap "" TERM; echo ignoring; exec sleep 1000"#);
     let supervisor = folder.supervise();
     let first = folder.wait_for("first", None);
-    wait("the trap", || {
+    wait("the SIGTERM trap to be installed", || {
         let log = fs::read_to_string(folder.path("log/first.log")).ok()?;
         log.contains("ignoring").then_some(())
     });
     let begin = Instant::now();
     signal(supervisor, Signal::SIGTERM);
-    wait::until("the kill", Duration::from_secs(35), || {
+    wait::until("the process to be killed", Duration::from_secs(35), || {
         (!alive(first)).then_some(())
     });
     assert!(
@@ -215,11 +218,11 @@ fn a_second_supervisor_is_refused_and_a_killed_one_is_succeeded() {
     folder.supervisors.remove(0).wait().unwrap();
     assert!(
         pids.iter().all(|pid| alive(*pid)),
-        "processes die with their supervisor"
+        "processes must outlive their supervisor"
     );
 
     let successor = folder.supervise();
-    wait("take-over", || {
+    wait("the new supervisor's pid file", || {
         (folder.pid("supervisor") == Some(successor)).then_some(())
     });
     std::thread::sleep(Duration::from_millis(500));
@@ -248,8 +251,8 @@ fn an_init_system_may_look_after_a_process() {
         .spawn()
         .unwrap();
     let pid = folder.wait_for("first", None);
-    assert_eq!(pid, child.id(), "another process stands in the pid file");
-    wait("the program of the plan", || {
+    assert_eq!(pid, child.id(), "the pid file names another process");
+    wait("the exec of the plan's program", || {
         let line = fs::read_to_string(format!("/proc/{pid}/cmdline")).ok()?;
         line.starts_with("sleep").then_some(())
     });
@@ -263,7 +266,7 @@ fn an_init_system_may_look_after_a_process() {
         assert!(!output.status.success() && said.contains(why), "{said}");
     }
 
-    // A supervisor that is started all the same finds it there.
+    // A supervisor that is started later adopts the running process.
     let supervisor = folder.supervise();
     folder.wait_for("late", None);
     assert_eq!(folder.pid("first"), Some(pid));
@@ -289,7 +292,7 @@ fn a_release_brings_its_processes_and_a_rollback_removes_them() {
     let releases = folder.path("kindling/releases");
     fs::create_dir_all(&releases).unwrap();
     let supervisor = folder.supervise();
-    // Returns the status before the trial that it asks for.
+    // Sends a request to the supervisor. The response is the status from before the requested trial.
     let request = |trial: &str| {
         let mut stream = wait("the socket", || {
             UnixStream::connect(releases.join("supervisor.sock")).ok()
@@ -325,7 +328,7 @@ fn a_release_brings_its_processes_and_a_rollback_removes_them() {
     let pid = folder.wait_for("added", None);
     assert!(alive(pid));
 
-    // Release 0.1.0 has no `plan`.
+    // Simulate release 0.1.0, which has no `plan` subcommand.
     let status = upgrade("000000000000000c", "exit 2");
     assert!(status.contains(r#""running":"000000000000000c""#), "{status}");
     assert!(!alive(pid) && folder.pid("added").is_none());
@@ -335,7 +338,7 @@ fn a_release_brings_its_processes_and_a_rollback_removes_them() {
     signal(supervisor, Signal::SIGTERM);
     assert!(folder.supervisors.remove(0).wait().unwrap().success());
 
-    // What a supervisor leaves behind when it ends during a trial.
+    // Simulate the state that a supervisor leaves when it exits during a trial.
     let choice = releases.join("choice.json");
     let selection = fs::read_to_string(&choice).unwrap();
     fs::write(
@@ -352,6 +355,7 @@ fn a_release_brings_its_processes_and_a_rollback_removes_them() {
     assert!(folder.supervisors.remove(0).wait().unwrap().success());
 }
 
+/// Starts a supervisor that is expected to fail, and returns its standard error.
 fn refused(data: &Path) -> String {
     let output = Command::new(env!("CARGO_BIN_EXE_hearthd"))
         .args(["supervise", "--data-dir"])

@@ -1,7 +1,7 @@
-//! The tests of data safety and access that every whole `./test` must pass. Renaming, ignoring or filtering out one of
-//! them fails the run.
+//! The data-safety and access-control tests that every unfiltered `./test` must pass. Renaming, ignoring or
+//! filtering out one of them fails the run.
 
-/// For each, a test whose name contains it must have passed.
+/// Each entry must be a substring of the name of a test that passed.
 pub(crate) const REQUIRED: [&str; 13] = [
     "faults::fencing::a_cut_off_node_never_runs_a_guest_twice",
     "faults::kill_nine::",

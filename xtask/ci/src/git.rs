@@ -1,4 +1,4 @@
-//! The work tree's files, as git sees them.
+//! Lists and hashes the files of the work tree with git.
 
 use std::io::Write;
 use std::process::{Command, Stdio};
@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 
 const LOCK_FILE: &str = "Cargo.lock";
 
-/// The files that exist and are not ignored, including untracked ones.
+/// Returns the files that exist and are not ignored, including untracked ones.
 pub(crate) fn files() -> Result<Vec<String>> {
     let mut files = names(&["ls-files", "--cached", "--others", "--exclude-standard", "-z"])?;
     files.retain(|file| std::path::Path::new(file).is_file());
@@ -16,8 +16,8 @@ pub(crate) fn files() -> Result<Vec<String>> {
     Ok(files)
 }
 
-/// The files that differ from the merge base of `HEAD` and `base`, including uncommitted and untracked ones. The default
-/// base is the upstream branch, or `HEAD` if there is none.
+/// Returns the files that differ from the merge base of `HEAD` and `base`, including uncommitted and
+/// untracked ones. The default base is the upstream branch, or `HEAD` if there is none.
 pub(crate) fn changed_files(base: Option<&str>) -> Result<Vec<String>> {
     let merge_base = |base: &str| git(&["merge-base", "--end-of-options", base, "HEAD"], "");
     let commit = match base {
@@ -36,7 +36,7 @@ pub(crate) fn changed_files(base: Option<&str>) -> Result<Vec<String>> {
     Ok(files)
 }
 
-/// The hash of each file's contents.
+/// Returns the hash of each file's contents. For the lock file, only the external crates are hashed.
 pub(crate) fn hash_files(files: &[String]) -> Result<Vec<String>> {
     let output = git(&["hash-object", "--stdin-paths"], &files.join("\n"))?;
     let mut hashes: Vec<String> = output.lines().map(str::to_owned).collect();
@@ -51,7 +51,8 @@ pub(crate) fn hash_text(text: &str) -> Result<String> {
     Ok(git(&["hash-object", "--stdin"], text)?.trim().to_owned())
 }
 
-/// The lock file's entries for foreign crates. Those for our own crates only repeat their manifests.
+/// Returns the lock file's entries for external crates. The entries for workspace crates only repeat their
+/// manifests.
 fn foreign_crates(lock: &str) -> Vec<&str> {
     let entries = lock.split("[[package]]");
     entries.filter(|entry| entry.contains("\nsource = ")).collect()

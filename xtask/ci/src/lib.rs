@@ -1,6 +1,7 @@
-//! The `Covers:` header of a scenario, which `./test --changed` and `cargo xtask tidy` both read.
+//! Parses the `Covers:` header of a scenario, for `./test --changed` and `cargo xtask tidy`.
 //!
-//! It does not know which crates and files exist. A scenario is a test file, and its header looks like this:
+//! This crate does not check that the named crates and files exist. A scenario is an end-to-end test file,
+//! and its header looks like this:
 //!
 //! ```text
 //! //! Covers: plasmavmc-backups, plasmavmc-agent::transfer, sdk/
@@ -18,12 +19,13 @@ pub const SCENARIO_DIRECTORIES: [&str; 4] = [
     "tests/security/",
 ];
 
-/// Something whose changes a scenario must be run for.
+/// An entry of a `Covers:` header: code whose changes require the scenario to run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Subject {
     /// A whole crate: `plasmavmc-backups`.
     Crate(String),
-    /// A module of a large crate, at any depth: `hearth::dns` is `cli::dns` and `commands::dns`, with their submodules.
+    /// A module of a large crate, at any depth. For example, `hearth::dns` matches `cli::dns` and
+    /// `commands::dns` with their submodules.
     Module {
         /// The crate's name.
         package: String,
@@ -46,7 +48,8 @@ impl Subject {
         }
     }
 
-    /// Whether this is a module of the crate `name` that has `file`, a path in that crate.
+    /// Returns whether this is a module of the crate `name` that contains `file`, a path relative to that
+    /// crate.
     #[must_use]
     pub fn is_module_of(&self, name: &str, file: &str) -> bool {
         let Subject::Module { package, path } = self else {
@@ -56,7 +59,7 @@ impl Subject {
         package == name && file.starts_with("src/") && module.contains(&format!("/{path}/"))
     }
 
-    /// The crate that is covered, wholly or in part.
+    /// Returns the crate that is covered, wholly or in part.
     #[must_use]
     pub fn package(&self) -> Option<&str> {
         match self {
@@ -76,7 +79,7 @@ impl std::fmt::Display for Subject {
     }
 }
 
-/// The subjects in the header of a source file; none if it has no such header.
+/// Parses the `Covers:` header of a source file. The result is empty if the file has no such header.
 #[must_use]
 pub fn subjects(source: &str) -> Vec<Subject> {
     let comments = source.lines().map_while(|line| line.strip_prefix("//!"));
@@ -90,7 +93,7 @@ pub fn subjects(source: &str) -> Vec<Subject> {
         .collect()
 }
 
-/// Whether a file, named relative to the workspace, has end-to-end tests.
+/// Returns whether the file at `path`, relative to the workspace, contains end-to-end tests.
 #[must_use]
 pub fn is_scenario(path: &str, source: &str) -> bool {
     SCENARIO_DIRECTORIES

@@ -1,10 +1,14 @@
-//! The driver behind `./test`: runs the steps of one level, and prints their times and counts.
+//! The driver behind `./test`: runs the steps of one test level, and prints their durations and result
+//! counts.
 //!
-//! It is a crate of its own, with few dependencies, so that it starts in seconds and the workspace is compiled only
-//! once. It knows nothing of the product: it runs programs and counts what they report.
+//! It is a separate crate with few dependencies, so that it starts in seconds and the workspace is compiled
+//! only once. It does not depend on the product: it only runs programs and counts the results that they
+//! report.
 //!
-//! Invariants: no step is left out silently; no step leaves a process behind; the last line is
-//! `N passed, N failed, N skipped`.
+//! Invariants:
+//! - No step is omitted silently.
+//! - No step leaves a process behind.
+//! - The last line of output is `N passed, N failed, N skipped`.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -82,7 +86,8 @@ impl Run {
         self.target.join("ci")
     }
 
-    /// Runs parts of `--full` one after the other. Each result is recorded at once, so `--stale` resumes an interrupted run.
+    /// Runs parts of `--full` in sequence. Each result is recorded immediately, so that `--stale` can resume
+    /// an interrupted run.
     fn parts(&self, options: &Options) -> Result<Vec<StepResult>> {
         let is_requested = |part: &&Part| options.part.is_none_or(|requested| requested == *part);
         let mut parts = Vec::from_iter(parts::PARTS.iter().filter(is_requested));
@@ -94,7 +99,7 @@ impl Run {
         let mut all_results = vec![];
         for part in parts {
             println!("==== part {}", part.name);
-            // A file that is edited during the run must leave the part stale.
+            // Compute the digest before the run, so that a file edited during the run leaves the part stale.
             let digest = passes::input_digest(part)?;
             let options = Options {
                 part: Some(part),
@@ -157,7 +162,7 @@ impl Run {
     }
 }
 
-/// `None` if everything must run.
+/// Selects the checks that the changed files affect. Returns `None` if all checks must run.
 fn select_changed(options: &Options) -> Result<Option<Selection>> {
     let files = git::changed_files(options.base.as_deref())?;
     let selection = Workspace::load(&git::files()?)?.select(&files);

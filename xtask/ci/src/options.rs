@@ -1,4 +1,5 @@
-//! The arguments of `./test`. Parsed by hand: clap would take longer to compile than the rest of this crate.
+//! The arguments of `./test`. They are parsed by hand, because clap would take longer to compile than the
+//! rest of this crate.
 
 use anyhow::{Context, Result, bail, ensure};
 
@@ -41,14 +42,14 @@ pub(crate) struct Options {
     pub(crate) part: Option<&'static Part>,
     pub(crate) stale: bool,
     pub(crate) changed: bool,
-    /// What `--changed` compares with.
+    /// The commit or branch that `--changed` compares with.
     pub(crate) base: Option<String>,
     pub(crate) only: Vec<String>,
     pub(crate) filter: Option<String>,
 }
 
 impl Options {
-    /// `None` when help was requested.
+    /// Parses the arguments. Returns `None` if help was requested.
     pub(crate) fn parse(args: impl Iterator<Item = String>) -> Result<Option<Options>> {
         let mut options = Options::default();
         let mut args = args.peekable();
@@ -81,12 +82,12 @@ impl Options {
                 }
                 "--stale" => options.stale = true,
                 "--only" => options.only.push(match value()? {
-                    // The step's earlier name.
+                    // `release` is accepted as an alias of this step.
                     name if name == "release" => parts::DIST.to_owned(),
                     name => name,
                 }),
                 "--filter" => options.filter = Some(value()?),
-                // Still accepted; no step depends on the time that is left.
+                // Accepted for compatibility and ignored: no step depends on the remaining time.
                 "--minutes" => drop(value()?),
                 "--help" | "-h" => return Ok(None),
                 _ => bail!("unknown argument `{arg}`"),

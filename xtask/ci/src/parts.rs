@@ -1,37 +1,37 @@
-//! The parts of `./test --full`. Together they run every step, and every test once.
+//! The parts into which `./test --full` is split. Together they run every step, and every test exactly once.
 
 use anyhow::{Context, Result};
 
 use crate::changed::{END_TO_END, Selection};
 
-/// The step that builds the programs that packages hold.
+/// Name of the step that builds the programs for the release packages.
 pub(crate) const DIST: &str = "dist";
 
 /// Which test binaries a part builds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Build {
-    /// The part's steps have builds of their own.
+    /// No test build, because the part's steps build what they need.
     None,
-    /// The build of `./test`.
+    /// The same build as a plain `./test`.
     Standard,
-    /// The same, but the scenarios run the `dist` programs.
+    /// Like `Standard`, but the scenarios run the `dist` programs.
     StandardOnDist,
-    /// Only the part's crates, optimised for gigabytes or millions of records.
+    /// Only the part's crates, optimised because their tests process gigabytes or millions of records.
     Optimised,
-    /// Only `xtask`, optimised for thousands of seeds.
+    /// Only `xtask`, optimised because the simulations run thousands of seeds.
     Simulations,
 }
 
-/// A test belongs to the first part that matches it.
+/// A separately runnable part of `--full`. A test belongs to the first part in [`PARTS`] that matches it.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Part {
     pub(crate) name: &'static str,
-    /// Its steps besides the build.
+    /// The steps that the part runs in addition to the build.
     pub(crate) steps: &'static [&'static str],
     pub(crate) build: Build,
-    /// End-to-end modules or single tests. The empty name matches all.
+    /// The end-to-end modules or single tests that the part runs. The empty name matches all of them.
     scenarios: &'static [&'static str],
-    /// Other crates. A name that ends in `*` is a prefix.
+    /// The other crates whose tests the part runs. A name that ends in `*` is a prefix.
     pub(crate) packages: &'static [&'static str],
     /// A regular expression that limits the tests of `packages`.
     test_names: Option<&'static str>,
@@ -83,7 +83,7 @@ impl Part {
     }
 }
 
-/// Its tests have a step of their own, which runs alone on the host.
+/// The KVM tests run in their own step, which has exclusive use of the host.
 pub(crate) const KVM: Part = scenarios("kvm", &["functional::kvm", "performance"]).with_steps(&[DIST, "kvm"]);
 
 #[rustfmt::skip]
@@ -154,7 +154,8 @@ pub(crate) fn find(name: &str) -> Result<&'static Part> {
 }
 
 impl Part {
-    /// The nextest filter of its tests, if it has any.
+    /// Returns the nextest filter for the part's tests, excluding those of earlier parts, or `None` if it has
+    /// no tests.
     pub(crate) fn filter(&self) -> Option<String> {
         let mut filter = format!("({})", self.matching_tests()?);
         for other in self.earlier().filter_map(Part::matching_tests) {
@@ -183,9 +184,9 @@ impl Part {
         (!filters.is_empty()).then(|| filters.join(" | "))
     }
 
-    /// Whether the selection has one of the part's steps or tests.
+    /// Returns whether `selection` includes one of the part's steps or tests.
     pub(crate) fn is_affected_by(&self, selection: &Selection) -> bool {
-        // Every change selects the step `test`, but not this part's tests.
+        // Ignore the step `test`: every change selects it, even if none of this part's tests are affected.
         let has_step = self
             .steps
             .iter()

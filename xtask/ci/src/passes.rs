@@ -1,4 +1,5 @@
-//! The inputs with which each part of `--full` last passed, for `--full --stale`.
+//! Records the inputs with which each part of `--full` last passed, so that `--full --stale` can skip
+//! unchanged parts.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -10,11 +11,11 @@ use crate::changed::Workspace;
 use crate::git;
 use crate::parts::Part;
 
-/// It is committed, so that a pass counts for every clone.
+/// The file of recorded passes. It is committed, so that a pass counts for every clone.
 pub(crate) const FILE: &str = ".config/full-passes.txt";
 const HEADER: &str = "# Written by `./test --full`: each part's last pass, as the digest of its inputs and the number of its skips.\n";
 
-/// A digest of the work tree's files that can affect a part.
+/// Returns a digest of the files in the work tree that can affect `part`.
 pub(crate) fn input_digest(part: &Part) -> Result<String> {
     Ok(input_digests(&[part])?.concat())
 }
@@ -22,11 +23,12 @@ pub(crate) fn input_digest(part: &Part) -> Result<String> {
 #[derive(Debug)]
 pub(crate) struct Pass {
     pub(crate) input_digest: String,
-    /// Another machine may be able to run these checks.
+    /// Number of skipped checks, which another machine may be able to run.
     pub(crate) skipped: u64,
 }
 
-/// Those of `parts` that have not passed with today's inputs. Prints the others that passed with skips.
+/// Returns the `parts` that have not passed with the current inputs. Prints a note for each other part that
+/// passed with skips.
 pub(crate) fn stale<'a>(parts: &[&'a Part]) -> Result<Vec<&'a Part>> {
     let passes = load()?;
     let mut stale = vec![];
@@ -45,7 +47,7 @@ pub(crate) fn stale<'a>(parts: &[&'a Part]) -> Result<Vec<&'a Part>> {
     Ok(stale)
 }
 
-/// `None` withdraws the last pass, because the part has failed.
+/// Records the result of a part. `None` means that it failed, and removes its last pass.
 pub(crate) fn record(part: &Part, pass: Option<Pass>) -> Result<()> {
     let mut passes = load()?;
     passes.remove(part.name);
@@ -57,7 +59,7 @@ pub(crate) fn record(part: &Part, pass: Option<Pass>) -> Result<()> {
     std::fs::write(FILE, text).with_context(|| format!("cannot write {FILE}"))
 }
 
-/// A line that cannot be read is no pass, so its part runs again.
+/// Loads the recorded passes. A malformed line is ignored, so its part runs again.
 fn load() -> Result<BTreeMap<String, Pass>> {
     let text = match std::fs::read_to_string(FILE) {
         Err(error) if error.kind() == ErrorKind::NotFound => String::new(),

@@ -1,4 +1,4 @@
-//! Runs the command of one step under a time limit and keeps its output.
+//! Runs the command of one step under a time limit and captures its output.
 
 use std::fs::{self, File};
 use std::os::unix::process::CommandExt;
@@ -19,11 +19,11 @@ pub(crate) struct Outcome {
     pub(crate) ok: bool,
     pub(crate) output: String,
     pub(crate) took: Duration,
-    /// Of the command and everything that it started.
+    /// CPU time of the command and all its descendants.
     pub(crate) cpu_time: Duration,
 }
 
-/// A supervisor, whose further arguments are the command to run.
+/// Returns a command that starts this program as a supervisor. The caller appends the command to supervise.
 pub(crate) fn supervised() -> Command {
     // This path stays valid when cargo replaces the program's file.
     let mut command = Command::new("/proc/self/exe");

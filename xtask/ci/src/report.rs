@@ -6,11 +6,11 @@ use anyhow::{Context, Result};
 
 use crate::skips::{self, ExpectedSkips, Skip};
 
-/// A test that returns early prints this; the runner sees a pass.
+/// Marker that a test prints when it returns early. nextest reports such a test as passed.
 pub(crate) const SKIPPED: &str = "SKIPPED: ";
-/// Lines of a failed check's output that are shown.
+/// Number of trailing output lines printed for a failed check.
 const TAIL_LINES: usize = 80;
-/// Slowest tests that every run shows.
+/// Number of slowest tests listed in every run.
 const SLOWEST: usize = 25;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -52,7 +52,7 @@ impl std::fmt::Display for Counts {
     }
 }
 
-/// One test, or one step that counts as a whole.
+/// The result of one test, or of one step that is counted as a single check.
 struct Check {
     name: String,
     seconds: f64,
@@ -94,7 +94,7 @@ impl Results {
         }])
     }
 
-    /// Ignored tests, which are the entry points of child processes, are not in the report.
+    /// Parses nextest's JUnit report. It omits ignored tests, which are entry points for child processes.
     pub(crate) fn from_junit(xml: &str) -> Result<Results> {
         let document = roxmltree::Document::parse(xml).context("cannot parse nextest's report")?;
         let cases = document
@@ -142,7 +142,7 @@ impl Results {
         self.0.iter().map(|check| check.count(expected)).sum()
     }
 
-    /// The slowest tests, one a line.
+    /// Formats the durations of the `count` slowest tests, one per line.
     pub(crate) fn times(&self, count: usize) -> String {
         self.0.iter().take(count).fold(String::new(), |mut text, check| {
             let _ = writeln!(text, "   {:>7.1} s  {}", check.seconds, check.name);
@@ -161,7 +161,7 @@ impl Results {
         self.0.iter().flat_map(skips_of).collect()
     }
 
-    /// Every failure, also of a first attempt, with the end of its output.
+    /// Formats every failure, including failed first attempts, with the end of its output.
     pub(crate) fn problems(&self, expected: &ExpectedSkips) -> String {
         let mut text = String::new();
         for check in &self.0 {
@@ -204,7 +204,7 @@ impl Results {
     }
 }
 
-/// The last lines of a program's output, marked as quoted.
+/// Returns the last `count` lines of a program's output, each with a quotation prefix.
 pub(crate) fn tail(output: &str, count: usize) -> String {
     let skipped = output.lines().count().saturating_sub(count);
     output

@@ -1,4 +1,4 @@
-//! Runs steps in their lanes, and counts what they report.
+//! Runs the steps of each lane and counts their results.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -12,7 +12,7 @@ use crate::report::{self, Counts, Results};
 use crate::skips::{ExpectedSkips, Skip};
 use crate::steps::{self, Kind, Lane, Step};
 
-/// Lines of a simulation's figures that are shown.
+/// Number of trailing output lines printed for a step that reports figures, such as a simulation.
 const FIGURE_LINES: usize = 72;
 
 /// A finished step.
@@ -47,7 +47,8 @@ pub(crate) struct Runner<'a> {
 }
 
 impl Runner<'_> {
-    /// Tests spend much of their time waiting, so other checks and the simulations run beside them at idle priority.
+    /// Runs the `First` lane, then the other two concurrently. Tests spend much of their time waiting, so the
+    /// other checks and the simulations run alongside them at idle priority.
     pub(crate) fn run_all(&self, steps: &[Step]) -> Result<Vec<StepResult>> {
         let mut done = self.run_lane(steps, Lane::First)?;
         if done
@@ -101,7 +102,7 @@ impl Runner<'_> {
             }
         };
         if !outcome.ok && results.counts(self.expected_skips).failed == 0 {
-            // The runner itself failed, or was stopped.
+            // No test failed, so the test runner itself failed or was stopped.
             results = Results::of_step(step.name, false, &outcome.output);
             shown += &results.problems(self.expected_skips);
         }
@@ -125,10 +126,12 @@ impl Runner<'_> {
         command
             .args(["sh", "-ec", &step.script])
             .env("HEARTH_TEST_LEVEL", self.level.name())
-            // An error says what was being done; its frames would push that out of the lines that are shown.
+            // Errors already describe their context, and a backtrace would push that out of the printed
+            // lines.
             .env("RUST_LIB_BACKTRACE", "0")
             .env_remove("RUST_LOG");
-        // `cargo run` sets these for this program. Build scripts that watch them would be run again.
+        // `cargo run` sets these variables for this program. If inherited, they would make cargo rerun the
+        // build scripts that watch them.
         for (name, _) in std::env::vars_os() {
             let text = name.to_string_lossy();
             if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {

@@ -9,13 +9,13 @@ use crate::options::Level;
 use crate::report::SKIPPED;
 
 pub(crate) const FILE: &str = ".config/expected-skips.txt";
-/// How the reason of a test that only `--full` runs ends.
+/// Suffix of the skip reason of a test that only `--full` runs.
 const FULL_ONLY: &str = "runs in ./test --full";
 const HOW_TO_ADD_TOOLS: &str = "install micromamba (https://mamba.readthedocs.io) and run ./test again";
 
 #[derive(Debug)]
 pub(crate) struct Skip {
-    /// The test or step.
+    /// Name of the skipped test or step.
     pub(crate) check: String,
     pub(crate) reason: String,
 }
@@ -27,13 +27,13 @@ impl std::fmt::Display for Skip {
 }
 
 struct Expected {
-    /// A reason that ends in `*` is a prefix.
+    /// The expected reason. If it ends in `*`, it matches as a prefix.
     reason: String,
-    /// What this skip leaves untested, if micromamba would avoid it.
+    /// What this skip leaves untested, if installing micromamba would avoid the skip.
     untested: Option<String>,
 }
 
-/// The reasons that are expected in this run.
+/// The skip reasons that are expected in this run.
 pub(crate) struct ExpectedSkips(Vec<Expected>);
 
 impl ExpectedSkips {
@@ -83,7 +83,7 @@ impl ExpectedSkips {
             })
     }
 
-    /// One line that names what missing tools left untested, and how to get them.
+    /// Returns a line that says what missing tools left untested, and how to install them.
     pub(crate) fn missing_tools_line(&self, skips: &[&Skip]) -> Option<String> {
         let untested = skips
             .iter()
@@ -98,7 +98,7 @@ impl ExpectedSkips {
     }
 }
 
-/// One line for each reason, with the number of checks that it skipped.
+/// Formats one line for each skip reason, with the number of checks that were skipped for it.
 pub(crate) fn sum_by_reason(skips: &[&Skip]) -> String {
     let mut checks: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for skip in skips {

@@ -1,4 +1,4 @@
-//! The steps of each level.
+//! Defines the steps that each test level runs.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -11,12 +11,12 @@ use crate::options::{Level, Options};
 use crate::parts::{self, Build, DIST, Part};
 use crate::test_build::{TestBuild, quoted};
 
-/// The step that every later one needs.
+/// Name of the build step, on which all later steps depend.
 pub(crate) const BUILD: &str = "build";
-/// The releases whose programs `--full` runs.
+/// Commits of the earlier releases whose programs `--full` builds and tests against.
 const RELEASES: [&str; 3] = ["9542c81", "2da93797", "42771329"];
 
-/// The simulated systems, with their numbers of seeds at the standard and at the full level.
+/// The simulations: step name, simulated system, and the number of seeds at the standard and the full level.
 const SIMULATIONS: [(&str, &str, u32, u32); 5] = [
     ("sim", "registers", 100, 10_000),
     ("sim-chainfire", "chainfire", 20, 10_000),
@@ -25,23 +25,24 @@ const SIMULATIONS: [(&str, &str, u32, u32); 5] = [
     ("sim-fence", "fence", 100, 5000),
 ];
 
+/// When a step runs. The steps within a lane run in sequence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Lane {
-    /// Before everything else.
+    /// Runs before the other lanes.
     First,
     Tests,
-    /// Beside the tests, at idle priority.
+    /// Runs alongside the tests, at idle priority.
     Background,
 }
 
-/// How a step is counted.
+/// How a step's result is counted and printed.
 #[derive(Debug)]
 pub(crate) enum Kind {
-    /// As one check.
+    /// The step counts as one check.
     Whole,
-    /// As one check whose last lines are shown.
+    /// The step counts as one check, and the figures at the end of its output are printed.
     Figures,
-    /// Each test of this JUnit report.
+    /// Each test in the JUnit report at this path counts as one check.
     Tests(PathBuf),
 }
 
@@ -53,11 +54,11 @@ pub(crate) struct Step {
     pub(crate) lane: Lane,
     pub(crate) kind: Kind,
     pub(crate) limit: Duration,
-    /// Tests that it must run.
+    /// Tests that must have run for the step to pass.
     pub(crate) required: &'static [&'static str],
 }
 
-/// The steps of a level, part or change, each lane's in the order of running.
+/// Returns the steps for a level, a part or a set of changes. The steps of each lane are in execution order.
 pub(crate) fn all(options: &Options, changed: Option<&Selection>, target: &Path) -> Vec<Step> {
     let plan = Plan {
         options,
@@ -105,7 +106,8 @@ impl Plan<'_> {
     }
 
     fn step(&self, name: &'static str, lane: Lane, script: &str) -> Step {
-        // Only a hang reaches the limit: a background step may wait for the whole of the tests.
+        // The timeout only catches hangs. It is generous because a background step may get no CPU time until
+        // all tests have finished.
         let limit_s = if self.is_full() { 24 * 3600 } else { 75 * 60 };
         Step {
             name,
@@ -128,10 +130,11 @@ impl Plan<'_> {
         format!("{} {arguments}", self.build.xtask())
     }
 
-    /// A step that runs the tests that all of `filters` and the user's filter select.
+    /// Returns a step that runs the tests which match all of `filters` and the user's filter.
     fn nextest(&self, name: &'static str, lane: Lane, filters: &[String]) -> Step {
         let level = self.options.level.name();
-        // At small sizes, a test waits for about half of its time. More tests at once only slow each other down.
+        // Below the full level, a test spends about half of its time waiting, so two run per core. More would
+        // only slow each other down.
         let tests_per_core = if self.is_full() { 1 } else { 2 };
         let threads = std::thread::available_parallelism().map_or(2, usize::from) * tests_per_core;
         let mut script = format!(
@@ -144,7 +147,7 @@ impl Plan<'_> {
             script += &format!(" --ignore-default-filter -E {}", quoted(&filters.join(" & ")));
         }
         Step {
-            // nextest keeps its reports here whatever the target directory is.
+            // nextest writes its reports here, regardless of the target directory.
             kind: Kind::Tests(Path::new("target/nextest").join(level).join("junit.xml")),
             ..self.step(name, lane, &script)
         }
@@ -168,7 +171,8 @@ impl Plan<'_> {
         step
     }
 
-    /// Tells the tests where the programs of earlier releases and of `dist` are.
+    /// Returns the environment assignments that tell the tests where the programs of earlier releases and of
+    /// `dist` are.
     fn program_variables(&self, is_on_dist: bool) -> String {
         let baseline = self.build.path("baseline");
         let dist = self.build.path(DIST);
@@ -181,7 +185,7 @@ impl Plan<'_> {
 
     fn clippy(&self) -> Step {
         if self.is_full() {
-            // In the build's profile, which saves running the build scripts again.
+            // Use the test build's profile, to avoid running the build scripts again.
             let clippy = "cargo clippy --locked --workspace --all-targets --profile test -- -D warnings";
             self.step("clippy", Lane::Background, clippy)
         } else {
@@ -189,11 +193,12 @@ impl Plan<'_> {
         }
     }
 
-    /// The builds of earlier releases and of `dist`, and the steps that need the host to themselves.
+    /// Returns the steps that build earlier releases and `dist`, and those that need exclusive use of the
+    /// host.
     fn steps_on_other_builds(&self) -> [Step; 4] {
         let baseline = self.build.path("baseline");
         let builds = RELEASES.map(|release| format!("scripts/build-commit {release} {baseline}/{release}"));
-        // What the packages hold, and the installer of `./hearth metal image`.
+        // Build the packaged programs, and the installer that `./hearth metal image` uses.
         let dist = "cargo build --locked --profile dist -p hearth -p hearthd -p kindling-installer";
         let speed = format!(
             "cargo xtask-release bench summary --check --hearthd {} --hearth {} --dir {}",
@@ -219,7 +224,8 @@ impl Plan<'_> {
         let deny = "cargo deny --locked --log-level error check bans licenses sources";
         let mut steps = vec![
             self.step("deny", Lane::Background, deny),
-            // Before the tests, which then find the Go packages compiled; side by side, each would compile them.
+            // Lint before the tests, so that they reuse the compiled Go packages. Run concurrently, both
+            // would compile them.
             self.step("lint", Lane::First, "scripts/lint"),
             self.step("console", Lane::Background, "scripts/check-console"),
         ];
@@ -247,7 +253,7 @@ impl Plan<'_> {
     }
 }
 
-/// The steps that `--only` keeps, and the names of the others.
+/// Applies `--only`. Returns the selected steps, and the names of the others.
 pub(crate) fn select(steps: Vec<Step>, only: &[String]) -> Result<(Vec<Step>, Vec<&'static str>)> {
     let names: Vec<&str> = steps.iter().map(|step| step.name).collect();
     for name in only {
@@ -279,7 +285,7 @@ mod tests {
         steps.iter().map(|step| step.name).collect::<Vec<_>>().join(" ")
     }
 
-    /// A step that is taken out of a level shows up here.
+    /// Fails if a step is removed from a level.
     #[test]
     fn each_level_has_its_steps() {
         let checks = "test clippy deny lint console sim sim-chainfire sim-flaredb sim-stores sim-fence";

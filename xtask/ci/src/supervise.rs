@@ -1,8 +1,9 @@
-//! The process between the driver and a step's command, which ends everything that the command has started.
+//! A supervisor process between the driver and a step's command, which kills everything that the command has
+//! started.
 //!
-//! Servers and guests detach from the tests that start them, so an interrupted test would leave them running. The
-//! supervisor is their subreaper: they stay its descendants. It kills them when the command ends, when it is told to
-//! stop, and when the driver dies, even by SIGKILL.
+//! Servers and guests detach from the tests that start them, so an interrupted test would leave them running.
+//! The supervisor is a subreaper, so they remain its descendants. It kills them when the command exits, when
+//! it receives a termination signal, and when the driver dies, even by SIGKILL.
 
 use std::ffi::OsString;
 use std::io::stderr;
@@ -20,7 +21,8 @@ use nix::unistd::Pid;
 /// The first argument that makes this program a supervisor. The rest is the command.
 pub(crate) const FLAG: &str = "--supervise";
 
-/// Runs the command with all its output on standard error. Prints the CPU milliseconds of it and its descendants.
+/// Runs the command with all its output redirected to standard error. Prints the CPU time of the command and
+/// its descendants, in milliseconds, to standard output.
 pub(crate) fn run(command: &[OsString]) -> Result<ExitCode> {
     prctl::set_child_subreaper(true)?;
     prctl::set_pdeathsig(Signal::SIGTERM)?;
@@ -34,9 +36,10 @@ pub(crate) fn run(command: &[OsString]) -> Result<ExitCode> {
     Ok(ExitCode::from(u8::from(!has_succeeded?)))
 }
 
-/// Reaps orphans until the command ends or a signal asks to stop. Returns whether the command succeeded.
+/// Reaps orphans until the command exits or a termination signal arrives. Returns whether the command
+/// succeeded.
 fn wait_for(command: Pid) -> Result<bool> {
-    // The signals are blocked only now, because the command would have inherited the mask.
+    // Block the signals only after the spawn, because the command would inherit the mask.
     let signals = Signal::SIGCHLD | Signal::SIGTERM | Signal::SIGINT | Signal::SIGHUP;
     SigSet::thread_block(&signals)?;
     loop {
@@ -49,16 +52,17 @@ fn wait_for(command: Pid) -> Result<bool> {
             Ok(status) if status.pid() == Some(command) => {
                 return Ok(status == WaitStatus::Exited(command, 0));
             }
-            // An orphan has been reaped. nix reports one that a real-time signal ended as an invalid status.
+            // An orphan was reaped. nix returns `EINVAL` for one that was killed by a real-time signal.
             Ok(_) | Err(nix::Error::EINVAL) => {}
             Err(error) => return Err(error.into()),
         }
     }
 }
 
-/// Kills the children until none is left. The children of a killed process become this one's.
+/// Kills all children repeatedly until none is left, because the children of a killed process are reparented
+/// to this one.
 fn kill_descendants() -> Result<()> {
-    /// A process in uninterruptible sleep must not hang the run.
+    /// Bounds the loop, so that a process in uninterruptible sleep cannot hang the run.
     const MAX_ROUNDS: usize = 1000;
     for _ in 0..MAX_ROUNDS {
         let children = children()?;
@@ -66,7 +70,8 @@ fn kill_descendants() -> Result<()> {
             return Ok(());
         }
         for child in children {
-            // It may have ended already, and one that is still dying is reaped in a later round.
+            // Ignore errors: the child may have exited already, and one that is still exiting is reaped in a
+            // later round.
             let _ = kill(child, Signal::SIGKILL);
             let _ = waitpid(child, Some(WaitPidFlag::WNOHANG));
         }
@@ -79,7 +84,7 @@ fn children() -> Result<Vec<Pid>> {
     let own = Pid::this().to_string();
     let is_child = |pid: &i32| {
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-        // After the name in parentheses come the state and the parent.
+        // The parenthesized name is followed by the state and the parent's pid.
         let fields = stat.rsplit(')').next().unwrap_or_default();
         fields.split_whitespace().nth(1) == Some(&own)
     };

@@ -6,7 +6,7 @@ use crate::changed::{FEATURES, Selection};
 use crate::parts::{Build, Part};
 
 const LINT_WHILE_BUILDING: &str = "export RUSTC_WORKSPACE_WRAPPER=\"$PWD/scripts/rustc-with-clippy\"; ";
-/// Crates that have a level of their own in the profile keep it.
+/// Environment for an optimised build. Crates that set their own optimisation level in the profile keep it.
 const OPTIMISE: &str =
     "export CARGO_PROFILE_TEST_OPT_LEVEL=2 CARGO_PROFILE_TEST_DEBUG=0 CARGO_INCREMENTAL=0; ";
 
@@ -26,7 +26,8 @@ impl TestBuild {
             (_, Some(changed)) => Some(Vec::from_iter(changed.built_packages())),
             _ => None,
         };
-        // With the crate `FEATURES`, a few crates are built exactly as in a build of all.
+        // Including the crate `FEATURES` gives a subset of crates the same features as in a build of the
+        // whole workspace.
         let arguments = |names: Vec<&str>| {
             let names = [FEATURES].into_iter().chain(names);
             names
@@ -41,7 +42,8 @@ impl TestBuild {
         }
     }
 
-    /// The build step. Programs and tests are built together, so that cargo resolves features once.
+    /// Returns the script of the build step. Programs and tests are built together, so that cargo resolves
+    /// features once.
     pub(crate) fn script(&self) -> String {
         let directory = self.profile_path("");
         let mut commands = vec![format!("scripts/crate-cache restore {directory}")];
@@ -65,7 +67,8 @@ impl TestBuild {
         self.environment() + &commands.join("; ")
     }
 
-    /// Fails if the build had warnings. Nothing is compiled: cargo repeats them.
+    /// Returns a script that fails if the build had warnings. It compiles nothing, because cargo replays
+    /// cached warnings.
     pub(crate) fn check_warnings(&self) -> String {
         format!(
             "{}{} --quiet 2>&1 | (! grep ^)",
@@ -74,7 +77,8 @@ impl TestBuild {
         )
     }
 
-    /// nextest gets the list of binaries and runs no cargo, which leaves the build directory's lock to the other steps.
+    /// Returns the nextest command. It uses the saved list of binaries instead of running cargo, so it does
+    /// not take the build directory's lock from other steps.
     pub(crate) fn nextest(&self) -> String {
         format!(
             "cargo nextest run --binaries-metadata {} --cargo-metadata {}",
@@ -87,7 +91,7 @@ impl TestBuild {
         self.profile_path("xtask")
     }
 
-    /// A path in the target directory, quoted for the shell.
+    /// Returns a path in the target directory, quoted for the shell.
     pub(crate) fn path(&self, name: &str) -> String {
         quoted(&self.target.join(name).to_string_lossy())
     }

@@ -1,4 +1,4 @@
-//! Asking a cluster's API address for its control-plane nodes.
+//! Discovers a cluster's control-plane nodes through its API address.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -15,13 +15,13 @@ use serde::Deserialize;
 use crate::failure::fail;
 
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(30);
-/// Long enough for a node to notice that it has no quorum.
+/// Timeout for probing a node. It is long enough for the node to detect that it has no quorum.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
-/// How long the context's own address is tried alone.
+/// How long only the context's own address is probed, before the other nodes are probed too.
 const HEAD_START: Duration = Duration::from_secs(1);
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
-/// Where operating systems keep their trust store as one PEM file.
+/// Paths at which operating systems provide their trust store as one PEM file.
 const TRUST_STORES: [&str; 4] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
@@ -33,12 +33,13 @@ const TRUST_STORES: [&str; 4] = [
 #[derive(Debug, Deserialize)]
 pub(crate) struct Discovery {
     pub(super) ready: bool,
-    /// `None` if the node does not know them yet.
+    /// The API URLs of the control-plane nodes, or `None` if the responding node does not know them yet.
     pub(super) nodes: Option<Vec<String>>,
     pub(super) ca: String,
 }
 
-/// A file, because a context refers to its CAs by path and so follows updates of the store.
+/// Returns the path of the system trust store. A context refers to its CAs by path, so it picks up updates to
+/// the trust store.
 pub(crate) fn system_trust_store() -> Result<PathBuf> {
     if let Some(file) = std::env::var_os("SSL_CERT_FILE").filter(|file| !file.is_empty()) {
         return std::path::absolute(file).context("invalid SSL_CERT_FILE");
@@ -65,7 +66,7 @@ pub(super) fn client(ca: &Path) -> Result<reqwest::Client> {
         .context("cannot set up the HTTP client")
 }
 
-/// `None` if the server is not an API proxy.
+/// Requests `/.well-known/hearth`. Returns `None` if the server is not an API proxy.
 async fn request(
     client: &reqwest::Client,
     url: &str,
@@ -85,7 +86,8 @@ async fn request(
     Ok(serde_json::from_slice(&body).ok())
 }
 
-/// Asks the address given to `hearth login`. `None` if it is not an API proxy.
+/// Runs discovery against the address passed to `hearth login`. Returns `None` if the server is not an API
+/// proxy.
 pub(crate) async fn discover(url: &str, ca: &Path) -> Result<Option<Discovery>> {
     request(&client(ca)?, url, LOGIN_TIMEOUT).await.map_err(|error| {
         let cause = chain(&error.without_url());
@@ -100,7 +102,7 @@ pub(crate) async fn discover(url: &str, ca: &Path) -> Result<Option<Discovery>> 
     })
 }
 
-/// Asks each address for `/readyz`.
+/// Requests `/readyz` from all addresses concurrently.
 pub(super) async fn readiness(urls: Vec<String>, ca: &Path) -> Result<Vec<EndpointFacts>> {
     let client = &client(ca)?;
     let checks = urls.into_iter().map(|url| async move {
@@ -122,8 +124,11 @@ async fn read_readiness(request: reqwest::RequestBuilder) -> reqwest::Result<Rea
     })
 }
 
-/// The first address that reports being ready, or else the earliest in the list that responds at all. Asking them
-/// concurrently means that a dead node costs a command [`HEAD_START`] once, not a connect timeout on every request.
+/// Returns the index and response of the first address that reports being ready, or else of the earliest one
+/// in `urls` that responds at all.
+///
+/// The addresses are probed concurrently, so a dead node delays a command once by [`HEAD_START`] instead of
+/// delaying every request by a connect timeout.
 pub(super) async fn first_ready(client: &reqwest::Client, urls: &[&str]) -> Option<(usize, Discovery)> {
     let mut probes = vec![];
     for (index, url) in urls.iter().enumerate() {

@@ -1,6 +1,7 @@
 //! The URLs that a command tries for each service: the context's own, and those of the control-plane nodes.
 //!
-//! The nodes are cached in a file of their own, because the first release refuses unknown keys in the context file.
+//! The node list is cached in a separate file, because the first release rejects unknown keys in the context
+//! file.
 
 use std::fs;
 use std::net::IpAddr;
@@ -17,7 +18,8 @@ use super::Settings;
 use super::discovery::{self, Discovery};
 use crate::output::note;
 
-/// Seconds until a cluster whose API port never responded is asked again. It may be old, or firewalled.
+/// Seconds until discovery is retried for a cluster whose API port has never responded. Such a cluster may
+/// run an old release or be behind a firewall.
 const RETRY_S: u64 = 600;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,18 +33,18 @@ pub(crate) enum Service {
 }
 
 impl Service {
-    /// The service's base URL at an API address.
+    /// Returns the service's base URL behind the API proxy at `api`.
     pub(crate) fn behind(self, api: &str) -> String {
         match self {
-            // Its `/v1/keys` collides with Aegis's.
+            // FlashDNS needs a prefix, because its `/v1/keys` route collides with that of Aegis.
             Self::FlashDns => format!("{api}/services/flashdns"),
-            // By name, the proxy finds it even if Aegis is down.
+            // Addressing the monitor by name lets the proxy route to it even while Aegis is down.
             Self::Monitor => format!("{api}/services/monitor"),
             _ => api.to_owned(),
         }
     }
 
-    /// The service's default port on the host of Aegis's URL.
+    /// Returns the service's URL on its default port, on the same host as the Aegis URL `aegis`.
     pub(crate) fn beside(self, aegis: &str) -> String {
         let port = match self {
             Self::Aegis => return aegis.to_owned(),
@@ -66,6 +68,7 @@ fn with_port(url: &str, port: Port) -> String {
 }
 
 impl Settings {
+    /// Returns whether the context points at an API proxy, rather than at a separate port for each service.
     fn is_api_address(&self) -> bool {
         self.aegis == self.plasmavmc || self.flaredb.as_ref() == Some(&self.aegis)
     }
@@ -84,7 +87,8 @@ impl Settings {
         }
     }
 
-    /// The API address on the context's host. None for a node's own context, which must keep showing that node.
+    /// Returns the API address on the context's host. Returns `None` for a node's local context, which must
+    /// not fail over to another node.
     fn api_url(&self) -> Option<String> {
         if self.is_api_address() {
             return Some(self.aegis.clone());
@@ -96,16 +100,16 @@ impl Settings {
     }
 }
 
-/// The cache file. It is ignored if it is damaged or belongs to another cluster.
+/// The contents of the node cache file. The file is ignored if it is corrupt or belongs to another cluster.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 struct KnownNodes {
-    /// The context's `aegis` and `ca` when this was learned.
+    /// The context's `aegis` and `ca` when the cache was written, which identify the cluster.
     context: (String, PathBuf),
     nodes: Vec<String>,
-    /// The CA of the nodes' certificates, if the context's CA file does not have it.
+    /// The CA of the nodes' certificates, if the context's CA file does not contain it.
     cluster_ca: Option<String>,
-    /// No discovery before this Unix time.
+    /// Discovery is skipped until this Unix time.
     retry_at_s: u64,
 }
 
@@ -136,14 +140,16 @@ impl KnownNodes {
             let is_usable = |url: &&String| url.starts_with("https://") && !url.contains(',');
             self.nodes = nodes.iter().filter(is_usable).cloned().collect();
         }
-        // Follows a CA rotation. A context that names the cluster's CA itself trusts only that file.
+        // Follow a CA rotation. A context whose CA file contains the cluster's CA trusts only that file, so
+        // nothing is cached for it.
         if let Some(ca) = &mut self.cluster_ca {
             ca.clone_from(&discovery.ca);
         }
         self.retry_at_s = 0;
     }
 
-    /// The file with all CAs to trust, rewritten when one of its sources has changed.
+    /// Returns the path of a file with all CAs to trust. A combined bundle is rewritten when one of its
+    /// sources has changed.
     fn trusted_cas(&self, file: &Path) -> Result<PathBuf> {
         let Some(cluster_ca) = &self.cluster_ca else {
             return Ok(self.context.1.clone());
@@ -169,6 +175,7 @@ pub(super) fn remember(settings: &Settings, discovery: Option<&Discovery>, file:
     if let Some(discovery) = discovery {
         let compact = |pem: &str| pem.split_whitespace().collect::<String>();
         if !compact(&read_ca(&settings.ca)?).contains(&compact(&discovery.ca)) {
+            // The placeholder makes `learn` store the cluster's CA.
             known.cluster_ca = Some(String::new());
         }
         known.learn(discovery);
@@ -181,7 +188,7 @@ pub(super) struct Endpoints {
     context: (String, PathBuf),
     /// The node to try before the context's own address.
     preferred: Option<String>,
-    /// The nodes to try after it.
+    /// The nodes to try after the context's own address.
     others: Vec<String>,
     pub(super) ca: PathBuf,
 }
@@ -231,11 +238,12 @@ impl Endpoints {
         })
     }
 
+    /// Returns whether these endpoints were resolved for the same cluster as `settings`.
     pub(super) fn are_for(&self, settings: &Settings) -> bool {
         self.context.0 == settings.aegis && self.context.1 == settings.ca
     }
 
-    /// The API addresses of the context and of all known nodes.
+    /// Returns the API addresses of the context and of all known nodes.
     pub(super) fn api_urls(&self, settings: &Settings) -> Vec<String> {
         let own = settings
             .api_url()
@@ -247,7 +255,7 @@ impl Endpoints {
             .collect()
     }
 
-    /// The service's base URLs, comma-separated, in the order in which to try them.
+    /// Returns the service's base URLs, comma-separated, in the order in which to try them.
     pub(super) fn urls(&self, settings: &Settings, service: Service) -> String {
         let behind = |node: &String| service.behind(node);
         let mut urls: Vec<String> = self.preferred.iter().map(behind).collect();

@@ -1,5 +1,5 @@
-//! The address and credentials in the environment, which the Terraform provider reads too. They override the context, and are
-//! never saved.
+//! Reads the cluster address and credentials from the environment variables that the Terraform provider also
+//! uses. They override the context and are never saved.
 
 use std::path::PathBuf;
 
@@ -18,7 +18,8 @@ pub(super) struct Environment {
 }
 
 impl Environment {
-    /// `--context` wins over HEARTH_URL, and that over HEARTH_CONTEXT.
+    /// Reads the variables. `--context` takes precedence over `HEARTH_URL`, which takes precedence over
+    /// `HEARTH_CONTEXT`.
     pub(super) fn read() -> Self {
         let text = |name| Some(std::env::var_os(name)?.to_string_lossy().into_owned());
         let mut options = std::env::args_os().take_while(|word| word != "--");
@@ -32,7 +33,8 @@ impl Environment {
         }
     }
 
-    /// With a URL, the `saved` context is not read: its session is never sent to another address.
+    /// Applies the overrides to the `saved` context. If a URL is set, the saved context is not read at all,
+    /// so that its session is never sent to another address.
     pub(super) fn apply(&self, saved: impl FnOnce() -> Result<Settings>) -> Result<Settings> {
         let unusable = |message, variable| {
             let hint = format!(
@@ -41,7 +43,7 @@ impl Environment {
             Err(fail(ErrorKind::Unauthenticated, message, hint))
         };
         let mut settings = match (&self.url, self.api_key.as_deref()) {
-            // What a pipeline's missing secret expands to.
+            // A missing secret in a CI pipeline expands to an empty string.
             (_, Some("")) => return unusable("HEARTH_API_KEY is empty", "it"),
             (Some(_), None) => return unusable("HEARTH_URL needs HEARTH_API_KEY", "HEARTH_URL"),
             (Some(url), Some(_)) => Settings {

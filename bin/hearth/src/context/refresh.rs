@@ -1,5 +1,5 @@
-//! Repeats a token refresh whose response was lost. Aegis accepts the same token again for a few minutes only, so this
-//! cannot be left to the next command.
+//! Retries a token refresh whose response was lost. Aegis accepts the same refresh token again for only a few
+//! minutes, so the retry cannot be left to the next command.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use hearth_types::ErrorKind;
 use iam_client::wire::TokenResponse;
 use iam_client::{AegisClient, ClientError};
 
-/// The pause before each retry.
+/// The delay before each retry.
 const PAUSES: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(2)];
 
 pub(super) async fn with_retries(
@@ -16,7 +16,7 @@ pub(super) async fn with_retries(
     audience: &str,
 ) -> Result<TokenResponse, ClientError> {
     let mut outcome = client.refresh_for(token, audience).await;
-    // Nothing was sent, so nothing is lost.
+    // If the connection failed, the token was never sent and remains valid, so there is no need to retry.
     if matches!(&outcome, Err(ClientError::Unreachable { source, .. }) if source.is_connect()) {
         return outcome;
     }

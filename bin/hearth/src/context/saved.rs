@@ -26,17 +26,20 @@ impl Contexts {
         })
     }
 
-    /// The context whose files one of this name would share.
+    /// Returns an existing context whose side files would have the same names as those of a context called
+    /// `name`.
     fn conflict(&self, name: &str) -> Option<&String> {
         self.contexts
             .keys()
             .find(|other| file_stem(other).eq_ignore_ascii_case(&file_stem(name)))
     }
 
-    /// The context of the cluster at `url`, preferably the `selected` one, or a free name for it.
+    /// Returns the name of the context for the cluster at `url`, preferring `selected`, or else an unused
+    /// name.
     fn name_for(&self, url: &str, selected: &str) -> String {
         let matching = Vec::from_iter(self.contexts.iter().filter(|(_, settings)| settings.aegis == url));
-        // Several are for different users.
+        // Several contexts with the same URL belong to different users, so reuse one only if it is selected
+        // or the only match.
         if let Some((name, _)) = matching
             .iter()
             .find(|(name, _)| *name == selected || matching.len() == 1)
@@ -68,13 +71,14 @@ impl Context {
         self.path.with_file_name(format!("{kind}-{}", file_stem(name)))
     }
 
-    /// The files that a context may have next to the context file.
+    /// Returns the paths of the side files that a context may have next to the context file.
     fn files_of(&self, name: &str) -> [PathBuf; 4] {
         let [audit, ca, nodes] = ["audit", "ca", "nodes"].map(|kind| self.file_of(name, kind));
         [audit, ca, nodes.with_added_extension("pem"), nodes]
     }
 
-    /// Keeps those that one of the `remaining` contexts shares, as `lab.a` does with `lab-a`.
+    /// Removes a context's side files, unless one of the `remaining` contexts shares them, as `lab.a` does
+    /// with `lab-a`.
     fn remove_files_of(&self, name: &str, remaining: &Contexts) {
         if remaining.conflict(name).is_some() {
             return;
@@ -84,6 +88,8 @@ impl Context {
         }
     }
 
+    /// Applies `change` to the context file. The lock is held from the read to the write, so that concurrent
+    /// commands do not lose each other's changes.
     fn edit<T>(&self, change: impl FnOnce(&mut Contexts) -> Result<T>) -> Result<T> {
         let _lock = self.lock()?;
         let mut file = self.read()?;
@@ -92,7 +98,7 @@ impl Context {
         Ok(result)
     }
 
-    /// The name of the selected context, which need not exist.
+    /// Returns the name of the selected context, which need not exist.
     pub(crate) fn selected_name(&self) -> Result<String> {
         Ok(self.chosen(&self.read()?))
     }
@@ -105,8 +111,8 @@ impl Context {
         self.read()?.existing(name).cloned()
     }
 
-    /// Stores a sign-in to a cluster. Unless the user named a context, that cluster's context becomes the current one, and
-    /// no other cluster's is replaced.
+    /// Saves the settings after a sign-in to a cluster. Unless the user named a context, the cluster's
+    /// context becomes the current one, and the context of another cluster is never replaced.
     pub(crate) fn save_cluster(&self, settings: &Settings) -> Result<()> {
         let (previous, name) = self.edit(|file| {
             let previous = self.chosen(file);
@@ -141,7 +147,8 @@ impl Context {
         Ok(())
     }
 
-    /// Keeps the context usable when its CA file is deleted. Until then the file counts, since a rotation updates it.
+    /// Saves a copy of the CA, so that the context stays usable if its CA file is deleted. While the original
+    /// exists it takes precedence, because a CA rotation updates it.
     pub(crate) fn save_ca_copy(&self, pem: &str) -> Result<()> {
         Ok(write_private(&self.sibling_file("ca")?, pem.as_bytes())?)
     }
@@ -203,7 +210,8 @@ impl Context {
         Ok(())
     }
 
-    /// `current` may go on naming it: without that key, commands would silently use the context `local`.
+    /// Deletes a context. `current` keeps naming it if it was selected, because without that key commands
+    /// would silently use the context `local`.
     pub(crate) fn delete(&self, name: &str) -> Result<()> {
         self.edit(|file| {
             file.existing(name)?;
@@ -214,7 +222,7 @@ impl Context {
         Ok(())
     }
 
-    /// Deletes the contexts that trust this CA file, and the context file if no other is left.
+    /// Deletes the contexts that trust the CA file `ca`, and also the context file if no context remains.
     pub(crate) fn remove_with_ca(&self, ca: &Path) -> Result<()> {
         let _lock = self.lock()?;
         let mut file = self.read()?;

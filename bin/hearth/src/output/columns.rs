@@ -1,4 +1,4 @@
-//! The columns of a listing, as `--columns` and `--no-header` choose them.
+//! Applies `--columns` and `--no-header` to the table of a listing.
 
 use std::collections::BTreeSet;
 
@@ -7,13 +7,13 @@ use serde_json::Value;
 
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct TableOptions {
-    /// Empty: the command's own.
+    /// The selected columns. If empty, the command's default columns are printed.
     pub(crate) columns: &'static [String],
     pub(crate) no_header: bool,
 }
 
 impl TableOptions {
-    /// `values` are the rows' JSON, which only chosen columns need.
+    /// Prints a table. `values` holds the JSON form of each row, and is only needed if columns are selected.
     pub(super) fn print(self, header: &[&str], rows: Vec<Vec<String>>, values: &[Value]) -> Result<()> {
         let text = if self.columns.is_empty() {
             super::table(header, rows.into_iter())
@@ -38,6 +38,8 @@ impl TableOptions {
     }
 }
 
+/// Returns the cells of the column `name`: a default column with that heading, or else that field of each
+/// row's JSON.
 fn column(name: &str, header: &[&str], rows: &[Vec<String>], values: &[Value]) -> Vec<String> {
     let spelled = |name: &str| name.replace([' ', '-'], "_");
     let name = name.trim().to_lowercase();
@@ -50,7 +52,7 @@ fn column(name: &str, header: &[&str], rows: &[Vec<String>], values: &[Value]) -
             .map(|row| row.get(index).cloned().unwrap_or_default())
             .collect();
     }
-    // A label's key may contain dots, and no item need have it.
+    // A label key may contain dots, and it is normal for no item to have the label.
     let label = name.strip_prefix("labels.");
     let pointer = match label {
         Some(key) => format!("/labels/{}", key.replace('/', "~1")),
@@ -63,7 +65,7 @@ fn column(name: &str, header: &[&str], rows: &[Vec<String>], values: &[Value]) -
             .filter_map(Value::as_object)
             .flat_map(|object| object.keys().cloned());
         let known: BTreeSet<String> = header.iter().copied().map(spelled).chain(fields).collect();
-        // Not an error: JSON omits empty fields, and a script must not fail because of the data.
+        // Only warn: the JSON omits empty fields, and whether a script fails must not depend on the data.
         super::note(format!(
             "warning: no listed item has `{name}`; the columns are {}",
             Vec::from_iter(known).join(", ")

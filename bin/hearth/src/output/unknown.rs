@@ -1,7 +1,8 @@
-//! Shows the fields and enum values of later releases, which the clients' types leave out or replace by stand-ins.
+//! Restores fields and enum values from newer servers in a command's output. The client types drop unknown
+//! fields and replace unknown enum values with fallback values.
 //!
-//! Commands print typed responses, or parts of them. Each part is looked up by its JSON among the responses that this
-//! process has received.
+//! Commands print typed responses, or parts of them. The JSON of each printed part is looked up among the
+//! responses that this process has received, to find what the server originally sent.
 
 use std::collections::HashMap;
 use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
@@ -10,12 +11,14 @@ use hearth_service::rest::tolerance::{Received, UnknownValue, restore};
 use serde::{Serialize, Serializer};
 use serde_json::Value;
 
-/// Maximum number of remembered parts, for commands that follow a stream. Above it, the older responses are dropped.
+/// Maximum number of cached response parts, which bounds memory in commands that follow a stream. Above it,
+/// the cache is cleared.
 const MAX_PARTS: usize = 200_000;
 
 #[derive(Default)]
 struct Responses {
-    /// What the server sent, by what was understood of it, for each object and array in which the two differ.
+    /// Maps the JSON of a parsed value to the JSON that the server sent, for each object and array in which
+    /// the two differ.
     sent: HashMap<Value, Value>,
     unknown_values: Vec<UnknownValue>,
 }
@@ -26,7 +29,7 @@ fn responses() -> MutexGuard<'static, Responses> {
     RESPONSES.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Remembers a response, and warns once of each unknown value.
+/// Caches a response, and warns once about each unknown enum value.
 pub(crate) fn record(response: &Received) {
     let mut responses = responses();
     if responses.sent.len() > MAX_PARTS {
@@ -57,7 +60,7 @@ impl Responses {
                     self.insert(item, sent);
                 }
             }
-            // Anything else is too common to identify a part.
+            // Scalars and empty containers are too common to identify a part of a response.
             _ => return,
         }
         if known == sent {
@@ -79,7 +82,7 @@ impl Responses {
     }
 }
 
-/// The JSON of a value, in which all that came from a server is as it was sent.
+/// Serializes `value` to JSON, with every part that came from a server restored to what the server sent.
 pub(crate) fn as_sent<T: Serialize + ?Sized>(value: &T) -> serde_json::Result<Value> {
     parse_and_restore(&serde_json::to_vec(value)?)
 }
@@ -90,7 +93,8 @@ fn parse_and_restore(json: &[u8]) -> serde_json::Result<Value> {
     Ok(value)
 }
 
-/// For a response that is `flatten`ed into a command's own struct, where [`as_sent`] would not recognise it.
+/// Serializer for a response that is `flatten`ed into a command's own struct, where [`as_sent`] would not
+/// recognise it.
 pub(crate) fn flattened<T: Serialize, S: Serializer>(value: &T, serializer: S) -> Result<S::Ok, S::Error> {
     as_sent(value)
         .map_err(serde::ser::Error::custom)?
@@ -101,8 +105,8 @@ pub(super) fn has_unknown_values() -> bool {
     !responses().unknown_values.is_empty()
 }
 
-/// Puts the unknown values of `item`, from [`as_sent`], into the cells that show their stand-ins. Returns the values for
-/// which it finds no cell.
+/// Replaces fallback values in a row's `cells` with the unknown values that `item`, a result of [`as_sent`],
+/// contains. Returns the unknown values for which no cell was found.
 pub(super) fn show_in_cells(item: &Value, headings: &[&str], cells: &mut [String]) -> Vec<UnknownValue> {
     let mut without_cell = responses().unknown_values.clone();
     without_cell.retain(|unknown| contains(item, "", unknown) && !show(unknown, item, headings, cells));
@@ -118,11 +122,12 @@ fn contains(json: &Value, field: &str, unknown: &UnknownValue) -> bool {
     }
 }
 
-/// The cell is the one under the field's name, or else the only one that is the stand-in.
+/// Writes `unknown` into the cell whose heading is the field's name, or else into the only cell that equals
+/// the fallback value. Returns whether there is such a cell.
 fn show(unknown: &UnknownValue, item: &Value, headings: &[&str], cells: &mut [String]) -> bool {
     let own_field = item.get(&unknown.field);
     if own_field.is_some_and(|value| !contains(value, &unknown.field, unknown)) {
-        // The value belongs to a nested object, and a cell of this name to the item.
+        // The unknown value is in a nested object, but a cell with this heading shows the item's own field.
         return false;
     }
     let is_named = |heading: &&str| heading.replace(' ', "_") == unknown.field;

@@ -1,7 +1,8 @@
 //! Runs the roles that a supervisor of release 0.1.0 does not know.
 //!
-//! `hearth cluster upgrade` leaves the supervisor as it is, and that of 0.1.0 never reloads its plan. Under it, the
-//! upgraded Kindling supervises the added roles. They stop with Kindling, so a rollback removes them.
+//! `hearth cluster upgrade` does not replace the supervisor, and the supervisor of 0.1.0 never reloads its
+//! plan. In that case the upgraded Kindling process supervises the added roles. They stop when Kindling
+//! stops, so a rollback removes them.
 
 use std::path::Path;
 use std::time::Instant;
@@ -28,7 +29,7 @@ pub(crate) fn spawn_added_roles(data_dir: &Path, tasks: &Tasks) {
     let data_dir = data_dir.to_owned();
     let group = tasks.clone();
     tasks.spawn("added-roles", Kind::Background, async move {
-        // A newer supervisor adopts the processes.
+        // Once a newer supervisor runs, it adopts the processes and this task can exit.
         while !supervisor_follows_spec(&data_dir) {
             processes
                 .iter_mut()
@@ -42,6 +43,7 @@ pub(crate) fn spawn_added_roles(data_dir: &Path, tasks: &Tasks) {
     });
 }
 
+/// Returns the processes that are in this build's plan but not in the plan file that the supervisor read.
 fn added(data_dir: &Path) -> Result<Vec<Process>> {
     let mut entries = Plan::prepare(data_dir)?.process;
     let known = Plan::read(data_dir)?;

@@ -10,11 +10,12 @@ use hearth_node::plan::{Entry, Plan};
 
 use super::pidfile;
 
-/// With it a process leaves the supervisor's session; an init system has given it one of its own.
+/// The flag that makes a process leave the supervisor's session. It is removed here, because an init system
+/// has already started a new session.
 const OWN_SESSION: &str = "--own-session";
 
-/// Becomes the process that the plan calls `name`, with the pid file by which `hearth status` and `hearth down` know it.
-/// Returns only when it cannot.
+/// Replaces this process with the plan's process `name`, after writing the pid file that `hearth status` and
+/// `hearth down` use. Returns only on failure.
 pub(crate) fn become_process(data_dir: &Path, name: &str) -> Result<()> {
     let mut processes = Plan::prepare(data_dir)?.process;
     let Some(at) = processes.iter().position(|process| process.name == name) else {
@@ -28,10 +29,10 @@ pub(crate) fn become_process(data_dir: &Path, name: &str) -> Result<()> {
     let run = data_dir.join("run");
     fs::create_dir_all(&run).with_context(|| format!("cannot create {}", run.display()))?;
     let pid_file = run.join(format!("{name}.pid"));
-    if let Some(known) = pidfile::read(&pid_file) {
+    if let Some(running) = pidfile::read(&pid_file) {
         bail!(
             "`{name}` is already running with pid {}; stop the supervised processes with `hearth down`",
-            known.pid
+            running.pid
         );
     }
     pidfile::write(&pid_file, std::process::id())?;

@@ -1,4 +1,4 @@
-//! Starts a node's processes in order and restarts those that exit, where systemd does not.
+//! Starts a node's processes in order and restarts those that exit, on nodes that do not use systemd.
 //!
 //! ```text
 //! stage 1 ready -> stage 2 ready -> ...        SIGTERM: last stage first, each with a deadline
@@ -41,8 +41,8 @@ use releases::ReleaseStore;
 /// How long a stage may take to become ready before the next one starts anyway. Services wait for each other by
 /// themselves; the order only keeps their logs quiet.
 const STAGE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How often a reload request is looked for while every process runs. `hearth up` sends SIGCHLD with its request, but that of
-/// an earlier release does not.
+/// How often to check for a reload request while all processes are running. `hearth up` sends SIGCHLD with
+/// its request to wake the supervisor, but earlier releases of it do not.
 const IDLE_TICK: Duration = Duration::from_secs(4);
 /// The processes that forward upgrade requests to the supervisor.
 const UPGRADE_CLIENTS: [&str; 2] = [KINDLING, "relay"];
@@ -67,7 +67,7 @@ pub(crate) fn run(data_dir: &Path, detach: bool) -> Result<()> {
     crate::log_rotation::start();
     let _ = fs::remove_file(data_dir.join(RELOAD_FILE));
     let pid_file = data_dir.join("run/supervisor.pid");
-    // The marker first: `hearth up` replaces a supervisor that has none.
+    // Write the marker before the pid file, because `hearth up` replaces a supervisor that has no marker.
     pidfile::write(&data_dir.join(FOLLOWS_SPEC_FILE), std::process::id())?;
     pidfile::write(&pid_file, std::process::id())?;
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -78,7 +78,7 @@ pub(crate) fn run(data_dir: &Path, detach: bool) -> Result<()> {
     outcome
 }
 
-/// One supervisor per data directory.
+/// Takes the lock that allows only one supervisor per data directory.
 fn lock(data_dir: &Path) -> Result<Flock<File>> {
     let path = data_dir.join("run/supervisor.lock");
     let file = File::options().create(true).append(true).open(&path)?;
@@ -93,7 +93,7 @@ fn lock(data_dir: &Path) -> Result<Flock<File>> {
 }
 
 struct Supervisor {
-    /// In start order.
+    /// The supervised processes, in start order.
     processes: Vec<Process>,
     probe: probe::Probe,
     releases: ReleaseStore,
@@ -119,9 +119,10 @@ impl Supervisor {
         Ok(supervisor)
     }
 
-    /// Stops the processes that `entries` lacks, and adds the new ones, to be started with `program`.
+    /// Stops the processes that are not in `entries`, and adds the new ones, which will be started with
+    /// `program`.
     async fn apply(&mut self, mut entries: Vec<Entry>, program: &Path) {
-        // A stable sort: within a stage, the order is the plan's.
+        // The sort is stable, so the plan's order is preserved within a stage.
         entries.sort_by_key(|entry| entry.stage);
         let mut old = std::mem::take(&mut self.processes);
         for entry in entries {
@@ -179,7 +180,8 @@ impl Supervisor {
         Ok(())
     }
 
-    /// Starts the stages in order, then keeps everything running. Ends only by being dropped.
+    /// Starts the stages in order, then keeps all processes running. This future never completes; drop it to
+    /// stop.
     async fn supervise(&mut self, requests: Option<UnixListener>, mut exits: Signal) {
         let stages: BTreeSet<u32> = self.processes.iter().map(|process| process.entry.stage).collect();
         for stage in stages {
@@ -200,7 +202,8 @@ impl Supervisor {
                 if waiting.is_empty() {
                     break;
                 }
-                // Each probe is a TLS handshake; on a slow machine they must leave time for the services.
+                // Each probe is a TLS handshake, so back off on a slow machine to leave CPU time for the
+                // services.
                 tokio::time::sleep((4 * probing.elapsed()).clamp(TICK, 10 * TICK)).await;
             }
             let ready = begin.elapsed() < STAGE_TIMEOUT;
@@ -217,7 +220,7 @@ impl Supervisor {
         self.roll_back_interrupted_trial().await;
         loop {
             self.tick(u32::MAX);
-            // The exit of an adopted process sends no signal.
+            // The exit of an adopted process sends no SIGCHLD, so such processes must be polled.
             let all_are_children = self.processes.iter().all(Process::is_running_child);
             let pause = if all_are_children { IDLE_TICK } else { TICK };
             let request = tokio::select! {
@@ -236,7 +239,7 @@ impl Supervisor {
         }
     }
 
-    /// Keeps the processes up to this stage running.
+    /// Polls the processes up to and including `last_stage`, and starts those that are not running.
     fn tick(&mut self, last_stage: u32) {
         let now = Instant::now();
         for process in self

@@ -1,4 +1,4 @@
-//! Pid files that name one process for certain: pid and start time, since pids are used again.
+//! Pid files that identify a process by pid and start time, because pids are reused.
 
 use std::fs;
 use std::path::Path;
@@ -6,7 +6,8 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use hearth_disk::durable;
 
-/// A process: its pid and when it was started (clock ticks since boot, /proc/PID/stat field 22).
+/// Uniquely identifies a process by its pid and start time (clock ticks since boot, field 22 of
+/// /proc/PID/stat).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Known {
     pub(crate) pid: u32,
@@ -14,16 +15,18 @@ pub(crate) struct Known {
 }
 
 impl Known {
-    /// The process that has this pid now; None when there is none, or nobody has reaped it yet.
+    /// Looks up the process that currently has `pid`. Returns `None` if there is none, or if it has exited
+    /// and not been reaped.
     pub(crate) fn now(pid: u32) -> Option<Known> {
         let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        // The second field is the program's name in brackets and may hold anything, spaces too.
+        // The second field is the program's name in parentheses, and may contain any character, including
+        // spaces.
         let (_, rest) = stat.rsplit_once(')')?;
         let mut fields = rest.split_whitespace();
         if matches!(fields.next()?, "Z" | "X") {
             return None;
         }
-        // After state come fields 4.. ; the start time is field 22.
+        // The state is field 3, so skipping 18 more fields reaches the start time in field 22.
         let start = fields.nth(18)?.parse().ok()?;
         Some(Known { pid, start })
     }
@@ -33,7 +36,8 @@ impl Known {
     }
 }
 
-/// Writes `PID START` through a rename: the file is whole or absent.
+/// Writes `PID START` atomically through a rename. If the write fails, it is retried once after freeing disk
+/// space.
 pub(crate) fn write(path: &Path, pid: u32) -> Result<()> {
     let known = Known::now(pid).with_context(|| format!("process {pid} has already exited"))?;
     let new = path.with_extension("new");
@@ -49,7 +53,7 @@ pub(crate) fn write(path: &Path, pid: u32) -> Result<()> {
         .with_context(|| format!("cannot write {}", path.display()))
 }
 
-/// The process that the file names, if it still runs.
+/// Returns the process that the file identifies, if it is still running.
 pub(crate) fn read(path: &Path) -> Option<Known> {
     let text = fs::read_to_string(path).ok()?;
     let (pid, start) = text.trim().split_once(' ')?;
@@ -70,7 +74,7 @@ mod tests {
         let path = dir.path().join("x.pid");
         write(&path, std::process::id()).unwrap();
         assert_eq!(read(&path).map(|k| k.pid), Some(std::process::id()));
-        // The same pid with another start time is somebody else.
+        // The same pid with a different start time is a different process.
         fs::write(&path, format!("{} 1\n", std::process::id())).unwrap();
         assert_eq!(read(&path), None);
     }

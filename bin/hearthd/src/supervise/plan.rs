@@ -1,4 +1,5 @@
-//! The supervisor stays the installed build during an upgrade, so it asks each release which processes it runs.
+//! Queries a build of `hearthd` for the processes that it runs. This is needed because the supervisor remains
+//! the installed build during an upgrade.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -12,13 +13,13 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// The exit code for an unknown subcommand.
 const USAGE_ERROR: i32 = 2;
 
-/// `hearthd plan`. Older supervisors parse this output, so its format must not change.
+/// Implements `hearthd plan`. Older supervisors parse this output, so its format must not change.
 pub(crate) fn print_plan(data_dir: &Path) -> Result<()> {
     print!("{}", toml::to_string(&Plan::prepare(data_dir)?)?);
     Ok(())
 }
 
-/// The plan of a build of `hearthd`.
+/// Runs `hearthd plan` with the build at `program` and parses its output.
 pub(super) async fn of_program(program: &Path, data_dir: &Path) -> Result<Plan> {
     let mut command = Command::new(program);
     command
@@ -31,7 +32,7 @@ pub(super) async fn of_program(program: &Path, data_dir: &Path) -> Result<Plan> 
         .context("`hearthd plan` timed out")?
         .with_context(|| format!("cannot run {}", program.display()))?;
     if output.status.code() == Some(USAGE_ERROR) {
-        // Release 0.1.0, whose processes are those in the file.
+        // Release 0.1.0 has no `plan` subcommand. It runs the processes in the plan file.
         return Ok(Plan::read(data_dir)?);
     }
     let reason = String::from_utf8_lossy(&output.stderr);

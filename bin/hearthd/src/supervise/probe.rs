@@ -21,7 +21,8 @@ impl Probe {
         Ok(Probe { identity })
     }
 
-    /// With the certificates of now: a supervisor outlives them.
+    /// Sends a GET request with a new client, which picks up the current certificates. The supervisor runs
+    /// for longer than they are valid.
     async fn get(&self, url: &str) -> reqwest::Result<reqwest::Response> {
         let mut config = rustls::ClientConfig::clone(&self.identity.client_config());
         config.alpn_protocols.clear();
@@ -32,8 +33,9 @@ impl Probe {
         http.build()?.get(url).send().await
     }
 
-    /// Whether an agent is registered, or a guard holds its lease. Both are ready without that, because they must work during an
-    /// outage of the control plane. Other processes, and agents too old to report it, count as connected.
+    /// Returns whether an agent is registered, or a guard holds its lease. Readiness does not imply this,
+    /// because both must work during a control-plane outage. Other processes, and agents too old to report
+    /// it, count as connected.
     pub(crate) async fn is_connected(entry: &Entry) -> bool {
         let socket = Path::new(entry.ready.trim_start_matches("unix:"));
         match entry.args.first().map(String::as_str) {
@@ -43,7 +45,7 @@ impl Probe {
         }
     }
 
-    /// `target` as in the plan.
+    /// Probes `target`, a readiness target from the plan: a URL or `unix:PATH`.
     pub(crate) async fn is_ready(&self, target: &str) -> bool {
         if let Some(path) = target.strip_prefix("unix:") {
             return control::accepts(Path::new(path)).await;

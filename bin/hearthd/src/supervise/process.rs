@@ -1,4 +1,4 @@
-//! One supervised process: started, polled, restarted with exponential backoff, stopped.
+//! State machine of one supervised process, which is restarted with exponential backoff when it exits.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -16,16 +16,17 @@ use super::pidfile::{self, Known};
 pub(super) const TICK: Duration = Duration::from_millis(100);
 /// How long a process gets between SIGTERM and SIGKILL.
 pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(20);
-/// First delay before a restart; doubles up to `LONGEST_DELAY`.
+/// Delay before the first restart. It doubles with each restart, up to `LONGEST_DELAY`.
 const FIRST_DELAY: Duration = Duration::from_millis(250);
 const LONGEST_DELAY: Duration = Duration::from_secs(15);
-/// A process that ran this long has recovered: its delay starts over.
+/// A process that has run for this long counts as recovered, and its restart delay is reset.
 const SOUND_AFTER: Duration = Duration::from_secs(30);
 
 enum State {
     Down,
     Running {
         known: Known,
+        /// `None` if the process was adopted from an earlier supervisor.
         child: Option<Child>,
         since: Instant,
     },
@@ -36,7 +37,7 @@ enum State {
 
 pub(crate) struct Process {
     pub(crate) entry: Entry,
-    /// The build that it is started with.
+    /// The `hearthd` binary that is used for the next start.
     pub(crate) hearthd: PathBuf,
     state: State,
     delay: Duration,
@@ -58,12 +59,12 @@ impl Process {
         }
     }
 
-    /// A running process keeps its arguments until its next start.
+    /// Replaces the plan entry. A running process keeps its old arguments until its next start.
     pub(crate) fn with_entry(self, entry: Entry) -> Process {
         Process { entry, ..self }
     }
 
-    /// Starts it if it should run and does not; notices its end.
+    /// Advances the state machine: adopts or starts the process if it is due, and detects its exit.
     pub(crate) fn tick(&mut self, now: Instant) {
         match &mut self.state {
             State::Down => match pidfile::read(&self.pid_file) {
@@ -112,7 +113,7 @@ impl Process {
     fn spawn(&self) -> Result<(Known, Child)> {
         // `hearthd` rotates its own log, but other programs do not.
         crate::log_rotation::rotate_if_large(&self.log)?;
-        // On a full disk, this makes room for the new one.
+        // On a full disk, removing the old pid file frees space for the new one.
         let _ = fs::remove_file(&self.pid_file);
         let log = File::options().create(true).append(true).open(&self.log)?;
         let program = self.entry.program.as_ref().unwrap_or(&self.hearthd);
@@ -162,7 +163,8 @@ impl Process {
 
     pub(crate) fn is_alive(&mut self) -> bool {
         match &mut self.state {
-            // Reaps a child that has ended; one that was taken over is looked up.
+            // `try_wait` also reaps a child that has exited. An adopted process is looked up in /proc
+            // instead.
             State::Running {
                 child: Some(child), ..
             } => matches!(child.try_wait(), Ok(None)),
@@ -171,12 +173,13 @@ impl Process {
         }
     }
 
-    /// Whether it was last seen running and its exit will send SIGCHLD.
+    /// Returns whether the process was last seen running as a child of this one, so that its exit will send
+    /// SIGCHLD.
     pub(super) const fn is_running_child(&self) -> bool {
         matches!(self.state, State::Running { child: Some(_), .. })
     }
 
-    /// When it was started or taken over, as long as it lives.
+    /// Returns when the process was started or adopted, or `None` if it is not running.
     pub(crate) fn running_since(&mut self) -> Option<Instant> {
         let State::Running { since, .. } = self.state else {
             return None;
@@ -195,7 +198,7 @@ impl Process {
         }
     }
 
-    /// To this one process, never to a group: an agent's guests go on.
+    /// Signals only this process, never its group, so that an agent's guests keep running.
     fn signal(&mut self, signal: Signal) {
         if let State::Running { known, .. } = &self.state
             && known.is_alive()
@@ -205,14 +208,14 @@ impl Process {
         }
     }
 
-    /// After it has ended for good.
+    /// Resets the state and removes the pid file after the process has been stopped.
     fn forget(&mut self) {
         self.state = State::Down;
         let _ = fs::remove_file(&self.pid_file);
     }
 }
 
-/// Sends SIGTERM to all, and SIGKILL to those that do not stop in time.
+/// Sends SIGTERM to all `processes`, then SIGKILL to those that do not stop within `STOP_TIMEOUT`.
 pub(super) async fn stop_all(processes: &mut [Process]) {
     processes.iter_mut().for_each(Process::terminate);
     let begin = Instant::now();

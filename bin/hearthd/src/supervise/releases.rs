@@ -1,4 +1,4 @@
-//! The builds of `hearthd` that a machine has, and which one is selected.
+//! Stores the builds of `hearthd` on a machine, and which of them is selected.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -12,20 +12,21 @@ use kindling_client::release::{FOLDER, Release, SOCKET};
 use serde::{Deserialize, Serialize};
 use tokio::net::UnixListener;
 
-/// The process that takes releases in, and its folder.
+/// Name of the process that receives uploaded releases, and of its directory.
 pub(crate) const KINDLING: &str = "kindling";
 const CHOICE: &str = "choice.json";
 const CHOICE_FORMAT: Format = Format::new("the release selection", 1);
 
-/// What outlives a power cut.
+/// The release selection, which is stored durably and survives a power failure.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(super) struct Selection {
-    /// Size and time of the installed program. Whoever installs another one wants that to run.
+    /// Size and modification time of the installed program. If they change, the selection is reset, so that a
+    /// newly installed program runs.
     pub(super) installed: (u64, i64),
     pub(super) running: Release,
     pub(super) previous: Option<Release>,
     pub(super) failure: Option<String>,
-    /// Some processes may run another release.
+    /// Whether a trial is in progress, so that some processes may run a release other than `running`.
     pub(super) is_trying: bool,
 }
 
@@ -62,6 +63,7 @@ impl ReleaseStore {
         })
     }
 
+    /// Binds the socket on which the supervisor receives upgrade requests.
     pub(super) fn listen(&self) -> Result<UnixListener> {
         let made = durable::create_dir_all(&self.folder, durable::PRIVATE_DIR);
         made.and_then(|()| hearth_service::socket::bind(&self.folder.join(SOCKET)))
@@ -78,7 +80,8 @@ impl ReleaseStore {
         self.program(&self.selection.running)
     }
 
-    /// Changes the selection, on the disk first.
+    /// Applies `change` to the selection. The file is written first, so that memory never holds a selection
+    /// that a crash would lose.
     pub(super) fn select(&mut self, change: impl FnOnce(&mut Selection)) -> Result<()> {
         let mut selection = self.selection.clone();
         change(&mut selection);
@@ -87,7 +90,7 @@ impl ReleaseStore {
         Ok(())
     }
 
-    /// Removes all programs but the running one and the one before.
+    /// Removes all programs except the running and the previous release.
     pub(super) fn prune(&self) {
         let previous = self.selection.previous.as_ref().and_then(Release::file_name);
         let kept = [

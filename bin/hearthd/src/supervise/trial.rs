@@ -1,14 +1,15 @@
-//! Tries another release by restarting one process after the other with it (decision 0070).
+//! Upgrades to another release on trial, by restarting the processes with it one at a time (decision 0070).
 //!
 //! ```text
-//! recorded ──> its plan ──> each process: stop, start, ready ──> all stay ready ──> selected
-//!                  └── a process exits, or is not ready in time ──> old plan, old release
+//! record trial ──> load new plan ──> restart each process ──> all stay ready ──> select release
+//!                        └── a process exits, or is not ready in time ──> restore old plan and release
 //! ```
 //!
-//! An agent or guard that was connected to the cluster before the trial must also connect again. One that was not does not block the
-//! release that may repair it.
+//! An agent or guard that was connected to the cluster before the trial must also reconnect. One that was
+//! already disconnected need not, so that it cannot block a release that would repair it.
 //!
-//! The supervisor itself stays the installed program, so no release can prevent its own rollback.
+//! The supervisor itself keeps running the installed program, so no release can prevent its own rollback. The
+//! trial is recorded on disk before any process changes, so the next supervisor rolls it back after a crash.
 
 use std::time::{Duration, Instant};
 
@@ -25,13 +26,14 @@ use super::{Supervisor, plan};
 
 /// How long a process may take to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
-/// How long all processes must then keep running.
+/// How long all processes must keep running after the last one has become ready.
 const PROBATION: Duration = Duration::from_secs(5);
 const MAX_REQUEST_BYTES: u64 = 1024;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Supervisor {
-    /// Responds to one request from Kindling, and then runs the trial that it asks for.
+    /// Responds to one request from Kindling with the current status, and then runs the requested trial, if
+    /// any.
     pub(super) async fn handle_request(&mut self, mut stream: UnixStream) -> Result<()> {
         let mut request = Vec::new();
         tokio::time::timeout(
@@ -46,7 +48,7 @@ impl Supervisor {
             }
             _ => Ok(self.status().await),
         };
-        // This fails when the client has given up, and then nothing is tried.
+        // If the client has disconnected, this write fails and no trial is started.
         stream.write_all(&serde_json::to_vec(&response)?).await?;
         drop(stream);
         if let (Some(Trial { release }), Ok(_)) = (trial, response) {
@@ -65,7 +67,7 @@ impl Supervisor {
         Ok(())
     }
 
-    /// Rolls back if the previous supervisor ended during a trial.
+    /// Rolls back if the previous supervisor exited during a trial.
     pub(super) async fn roll_back_interrupted_trial(&mut self) {
         if self.releases.selection.is_trying {
             self.roll_back(
@@ -103,12 +105,13 @@ impl Supervisor {
             .collect()
     }
 
-    /// The names of the processes that run `hearthd`, in start order.
+    /// Returns the names of the processes that run `hearthd`, in start order.
     fn hearthd_processes(&self) -> Vec<String> {
         let own = self.entries().into_iter().filter(|entry| entry.program.is_none());
         own.map(|entry| entry.name).collect()
     }
 
+    /// Returns the names of the processes that are connected to the cluster.
     async fn connected(&self) -> Vec<String> {
         let mut names = Vec::new();
         for entry in self.entries() {
@@ -127,6 +130,8 @@ impl Supervisor {
         found.with_context(|| format!("`{name}` is not part of this node"))
     }
 
+    /// Restarts all `hearthd` processes with `release`, and selects it if they all stay ready. Each process
+    /// is added to `touched` before its restart, so that a rollback can restart it again.
     async fn try_release(
         &mut self,
         release: &Release,
@@ -154,6 +159,8 @@ impl Supervisor {
         })
     }
 
+    /// Restores the previous plan, restarts the processes that the trial restarted, and records `reason` as
+    /// the failure.
     async fn roll_back(
         &mut self,
         before: Vec<Entry>,
@@ -197,6 +204,8 @@ impl Supervisor {
         Ok(since)
     }
 
+    /// Waits until a process is ready and, if it is in `connected`, connected again. Fails if the instance
+    /// that was started at `since` exits.
     async fn wait_ready(&mut self, name: &str, since: Instant, connected: &[String]) -> Result<()> {
         let begin = Instant::now();
         let entry = self.process(name)?.entry.clone();

@@ -1,7 +1,8 @@
-//! What a changed file selects, for `--changed` and `--full --stale`.
+//! Determines which checks a changed file affects, for `--changed` and `--full --stale`.
 //!
-//! Nothing here lists tests. The selection follows from cargo's dependency graph, from the scenarios' `Covers:` headers,
-//! and from the paths that sources name. A file that nothing is known to read selects everything.
+//! There is no manual list of tests. The selection is derived from cargo's dependency graph, from the
+//! scenarios' `Covers:` headers, and from the paths that appear in source files. A file with no known reader
+//! selects every check.
 
 use anyhow::{Context, Result};
 use hearth_ci::{SCENARIO_DIRECTORIES, Subject};
@@ -20,9 +21,10 @@ mod tests;
 pub(crate) const END_TO_END: &str = "hearth-tests";
 /// The crate that has no tests and depends on all others.
 pub(crate) const FEATURES: &str = "hearth-features";
-/// Every scenario runs these.
+/// The programs that every scenario runs.
 const PROGRAMS: [&str; 2] = ["hearth", "hearthd"];
-/// Their tests walk sources and documents all over the repository.
+/// Crates that are tested on every change, because their tests read sources and documents throughout the
+/// repository.
 const ALWAYS_TESTED: [&str; 6] = [
     "access-test",
     "api-baseline",
@@ -31,7 +33,7 @@ const ALWAYS_TESTED: [&str; 6] = [
     "hearthd",
     "xtask",
 ];
-/// They decide how everything is built or tested.
+/// Paths that affect how everything is built or tested. A change to one of them selects every check.
 const GLOBAL: [&str; 8] = [
     ".cargo",
     ".ci",
@@ -42,7 +44,7 @@ const GLOBAL: [&str; 8] = [
     "scripts",
     "test",
 ];
-/// Only the steps that every change selects, and the linters, read these.
+/// Paths that are read only by the linters and by the steps that every change selects.
 const LINTED_ONLY: [&str; 7] = [
     ".config",
     ".gitattributes",
@@ -52,9 +54,9 @@ const LINTED_ONLY: [&str; 7] = [
     "deny.toml",
     "rustfmt.toml",
 ];
-/// What the console's build reads.
+/// Inputs of the web console's build.
 const CONSOLE_INPUTS: [&str; 3] = ["console", "docs", "openapi"];
-/// The steps that test some crates without being their tests.
+/// Steps other than `test`, each with the crates whose changes select it.
 const STEPS_OF_CRATES: [(&str, &[&str]); 9] = [
     ("sim", &["testkit"]),
     ("sim-chainfire", &["chainfire-sim"]),
@@ -76,14 +78,15 @@ const STEPS_OF_CRATES: [(&str, &[&str]); 9] = [
     ),
 ];
 
-/// A Rust file.
+/// What the selection needs to know about one Rust source file.
 #[derive(Debug)]
 struct Source {
     path: String,
     references: Vec<Reference>,
     subjects: Vec<Subject>,
     is_scenario: bool,
-    /// Of a file in a scenario directory: the words of its `use` statements, and the modules in its paths.
+    /// For a file in a scenario directory, the names in its `crate::` and `super::` paths. Empty for other
+    /// files.
     imports: Vec<String>,
 }
 
@@ -94,11 +97,11 @@ pub(crate) struct Workspace {
 }
 
 impl Workspace {
-    /// Reads the work tree, whose files are `files`.
+    /// Loads the crates of the workspace and analyses the Rust sources among `files`.
     pub(crate) fn load(files: &[String]) -> Result<Workspace> {
         let tree = Tree::new(files);
         let mut sources = vec![];
-        // The checks in `xtask` name many files, and every change runs them.
+        // Skip `xtask`: its checks mention many files, and they run on every change anyway.
         for path in files
             .iter()
             .filter(|path| path.ends_with(".rs") && !is_within(path, "xtask"))
@@ -118,7 +121,8 @@ impl Workspace {
         })
     }
 
-    /// What `files` can affect, or else the first of them that can affect everything.
+    /// Returns the checks that `files` can affect. If a file can affect every check, returns the first such
+    /// file as the error.
     pub(crate) fn select<'a>(&self, files: &'a [String]) -> Result<Selection, &'a str> {
         let mut selection = Selection::default();
         for file in files {
@@ -143,7 +147,7 @@ impl Workspace {
         Ok(selection)
     }
 
-    /// Returns false if the file can affect everything.
+    /// Adds the checks that `file` affects to `selection`. Returns `false` if it can affect every check.
     fn add_file(&self, file: &str, selection: &mut Selection) -> bool {
         let is_in = |paths: &[&str]| paths.iter().any(|path| is_within(file, path));
         if is_in(&GLOBAL) {
@@ -163,20 +167,23 @@ impl Workspace {
         let is_data = is_document || is_within(file, "console") || owner.is_some();
         let is_read = self.add_readers(file, is_data, selection);
         match owner {
-            // Scripts, fixtures and foreign clients matter only to the tests that name them.
+            // Scripts, fixtures and third-party clients affect only the tests that refer to them.
             Some(package) if package.name == END_TO_END && is_read && !is_harness_or_scenario(file) => true,
             Some(package) => {
                 self.add_file_of(package, file, selection);
                 true
             }
-            // A Rust file outside every crate belongs to one that was moved or deleted.
+            // A Rust file outside every crate belongs to a crate that was moved or deleted.
             None if file.ends_with(".rs") => false,
             None => is_read || is_document || is_in(&LINTED_ONLY),
         }
     }
 
-    /// Selects what names `file`, and returns whether anything does. `is_data` means that the file cannot change
-    /// what its readers do: programs only serve the documents that they embed, and only checks read other crates' files.
+    /// Selects the tests of the sources that refer to `file`, and returns whether there are any.
+    ///
+    /// `is_data` means that the file cannot change the behaviour of its readers, so their dependents need not
+    /// be tested: programs only serve the documents that they embed, and only checks read the files of other
+    /// crates.
     fn add_readers(&self, file: &str, is_data: bool, selection: &mut Selection) -> bool {
         let mut is_read = false;
         for source in &self.sources {
@@ -186,7 +193,8 @@ impl Workspace {
                 self.add_module(source, selection);
                 is_read = true;
             }
-            // Rust files are named one by one; a directory is named for its other files.
+            // A reference to a directory does not cover the harness and scenario sources in it. Those must be
+            // referenced individually.
             let names_file = |reference: &&Reference| {
                 reference.path == file || !is_harness_or_scenario(file) && is_within(file, &reference.path)
             };
@@ -220,21 +228,23 @@ impl Workspace {
         }
     }
 
+    /// Selects the crates that link `changed`, and those whose tests use one of them as more than a fixture.
     fn add_dependents(&self, changed: &Package, selection: &mut Selection) {
         for package in self.packages.linking(changed) {
             selection.packages.insert(package.name.clone());
             let users = self.packages.importing(package);
-            // The scenarios link a few base crates for their types; their headers say what they cover.
+            // Skip the scenarios: they link a few base crates only for their types, and their headers state
+            // what they cover.
             let users = users.filter(|user| user.name != END_TO_END && !user.has_as_fixture(changed));
             selection.packages.extend(users.map(|user| user.name.clone()));
         }
-        // Their tests must still compile.
+        // The tests of all crates with a dev-dependency on `changed` must still compile.
         let importers = self.packages.importing(changed);
         selection.compiled.extend(importers.map(|user| user.name.clone()));
     }
 
-    /// Selects the scenarios that cover the file's crate or module. If none names its module, any part of the crate may
-    /// depend on the file, so all scenarios that touch the crate are selected.
+    /// Selects the scenarios that cover the file's crate or module. If no scenario names its module, any part
+    /// of the crate may depend on the file, so all scenarios that cover some part of the crate are selected.
     fn add_covering(&self, package: &Package, relative: &str, selection: &mut Selection) {
         let names_module = |subject: &Subject| subject.is_module_of(&package.name, relative);
         let is_named = self
@@ -258,7 +268,8 @@ impl Workspace {
         }
     }
 
-    /// Selects the scenarios of the file's group, and of the groups that import it. The harness selects all.
+    /// Selects the scenarios of the file's group, and of the groups that import it directly or indirectly. A
+    /// harness file selects all scenarios.
     fn add_scenario_file(&self, file: &str, selection: &mut Selection) {
         let Some(group) = scenario_group(file) else {
             selection.packages.insert(END_TO_END.to_owned());
@@ -306,7 +317,7 @@ fn is_within(file: &str, path: &str) -> bool {
     rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
-/// Whether a file shapes every server without being in one of their crates.
+/// Returns whether a file affects every server without being in a server's crate.
 fn is_in_server_program(file: &str) -> bool {
     is_within(file, "bin/hearthd/src") || is_within(file, "crates/base/hearth-allocator")
 }
@@ -315,7 +326,7 @@ fn is_harness_or_scenario(file: &str) -> bool {
     file.ends_with(".rs") && (is_within(file, "tests/src") || scenario_group(file).is_some())
 }
 
-/// Whether only a crate's own tests use a file, given its path in the crate.
+/// Returns whether a file is used only by its crate's own tests. `relative` is its path within the crate.
 fn is_test_code(relative: &str) -> bool {
     let is_test_directory = |name| ["tests", "benches", "examples"].contains(&name);
     relative.split('/').any(is_test_directory)
@@ -323,7 +334,8 @@ fn is_test_code(relative: &str) -> bool {
         || relative.ends_with("_tests.rs")
 }
 
-/// A top-level module of scenarios with its submodules: `tests/functional/machines` for `machines.rs` and `machines/*`.
+/// Returns the top-level scenario module that contains `file`, such as `tests/functional/machines` for
+/// `machines.rs` and `machines/*`.
 fn scenario_group(file: &str) -> Option<&str> {
     let directory = SCENARIO_DIRECTORIES
         .iter()
@@ -332,7 +344,7 @@ fn scenario_group(file: &str) -> Option<&str> {
     Some(&file[..directory.len() + name.len()])
 }
 
-/// The names in every path that starts with `crate::` or `super::`, including those in braces.
+/// Returns the names in every path that starts with `crate::` or `super::`, including those in braces.
 fn imports(source: &str) -> Vec<String> {
     let paths = ["crate::", "super::"]
         .into_iter()

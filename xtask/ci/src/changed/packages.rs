@@ -10,7 +10,7 @@ use serde_json::Value;
 #[derive(Debug)]
 pub(super) struct Package {
     pub(super) name: String,
-    /// Relative to the workspace.
+    /// The crate's directory, relative to the workspace.
     pub(super) directory: String,
     dependencies: BTreeSet<String>,
     dev_dependencies: BTreeSet<String>,
@@ -36,14 +36,15 @@ impl Package {
         })
     }
 
-    /// `None` for the base crates and the programs.
+    /// Returns the service that the crate belongs to, or `None` for the base crates and the programs.
     fn service(&self) -> Option<&str> {
         let service = self.directory.strip_prefix("crates/")?.split('/').next()?;
         (service != "base").then_some(service)
     }
 
-    /// Whether another service is only this crate's fixture: nearly all tests run on a Chainfire, and none of them is about
-    /// Chainfire. A test that is about another service names it in a `Covers:` header.
+    /// Returns whether `other` belongs to another service, which this crate's tests then use only as a
+    /// fixture. For example, nearly all tests run on a Chainfire without testing it. A test that does target
+    /// another service names it in a `Covers:` header.
     pub(super) fn has_as_fixture(&self, other: &Package) -> bool {
         other.service().is_some() && other.service() != self.service()
     }
@@ -76,7 +77,7 @@ impl Packages {
             .context("cannot read the output of cargo metadata")
     }
 
-    /// The innermost crate whose directory has `file`.
+    /// Returns the innermost crate whose directory contains `file`.
     pub(super) fn owner(&self, file: &str) -> Option<&Package> {
         let owners = self
             .0
@@ -85,7 +86,7 @@ impl Packages {
         owners.max_by_key(|package| package.directory.len())
     }
 
-    /// `changed` and every crate that links it.
+    /// Returns `changed` and every crate that depends on it, directly or indirectly.
     pub(super) fn linking<'a>(&'a self, changed: &'a Package) -> Vec<&'a Package> {
         let mut found = vec![changed];
         let mut next = 0;
@@ -103,7 +104,7 @@ impl Packages {
         found
     }
 
-    /// The crates whose tests import `changed`.
+    /// Returns the crates that have `changed` as a dev-dependency.
     pub(super) fn importing<'a>(&'a self, changed: &'a Package) -> impl Iterator<Item = &'a Package> {
         self.0
             .iter()

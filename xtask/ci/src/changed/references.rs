@@ -1,12 +1,12 @@
-//! The repository's files that a Rust source reads, found in its string literals.
+//! Finds the repository files that a Rust source reads, by scanning its string literals.
 
 use std::collections::BTreeSet;
 
-/// A file or directory that a source names.
+/// A file or directory that a source file refers to.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Reference {
     pub(super) path: String,
-    /// Whether it is below the source's `#[cfg(test)] mod tests`.
+    /// Whether the reference appears after the source's `#[cfg(test)] mod tests`.
     pub(super) is_in_test_module: bool,
 }
 
@@ -30,7 +30,8 @@ impl<'a> Tree<'a> {
         self.files.contains(path) || self.directories.contains(path)
     }
 
-    /// The references of the source file `file`. A literal that only looks like a path costs some needless tests.
+    /// Returns the paths that the source file `file` refers to. A literal that only looks like a path causes
+    /// some unnecessary tests to run.
     pub(super) fn references(&self, file: &str, source: &str) -> Vec<Reference> {
         let mut references = vec![];
         let mut is_in_test_module = false;
@@ -49,8 +50,8 @@ impl<'a> Tree<'a> {
         references
     }
 
-    /// A path is relative to the source file, to its crate or to the workspace. One with a placeholder stands for the
-    /// directory before the placeholder.
+    /// Resolves a literal that is relative to the source file, its crate or the workspace. A literal with a
+    /// format placeholder resolves to the directory before the placeholder.
     fn resolve(&self, file: &str, literal: &str) -> Option<String> {
         let literal = match literal.split_once('{') {
             Some((start, _)) => parent(start),
@@ -72,7 +73,8 @@ impl<'a> Tree<'a> {
         self.contains(rest).then(|| rest.to_owned())
     }
 
-    /// A script or a manifest is taken to read everything in its directory.
+    /// Widens a reference to a script or manifest to its directory, on the assumption that it reads
+    /// everything there.
     fn with_neighbours<'p>(&self, path: &'p str) -> &'p str {
         let is_data = [".md", ".json", ".rs", ".txt"]
             .iter()

@@ -1,4 +1,4 @@
-//! `hearth dns record`.
+//! `hearth dns record`: lists, adds, replaces and deletes the records of a zone.
 
 use std::fmt::Write as _;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -13,7 +13,7 @@ use crate::cli::{DnsRecord, RecordSetName};
 use crate::commands::Env;
 use crate::output::{Row, note};
 
-/// Bytes of one string in a TXT record.
+/// Maximum length of one character string in a TXT record.
 const MAX_STRING: usize = 255;
 
 impl Row for Record {
@@ -36,7 +36,7 @@ impl Row for Record {
     }
 }
 
-/// The fully qualified form of a name as people type it. `zone` may have `@PROJECT` at its end.
+/// Returns the fully qualified form of a name that the user typed. `zone` may end in `@PROJECT`.
 fn qualify(name: &str, zone: &str) -> String {
     let apex = zone.rsplit_once('@').map_or(zone, |(apex, _)| apex);
     let zone = typed::zone(apex).ok();
@@ -57,7 +57,7 @@ fn qualify(name: &str, zone: &str) -> String {
     }
 }
 
-/// Text as quoted strings.
+/// Quotes and escapes `text` as TXT data, split into strings of at most `MAX_STRING` bytes.
 fn quote(text: &str) -> String {
     let mut quoted = String::from('"');
     for (at, byte) in text.bytes().enumerate() {
@@ -72,8 +72,10 @@ fn quote(text: &str) -> String {
     quoted + "\""
 }
 
-/// An argument in presentation format. The shell has removed the quotes of a text, whose spaces would otherwise split it; and a
-/// target without any dot is a name in the zone.
+/// Converts a command-line argument to record data in presentation format.
+///
+/// TXT data is quoted again, because the shell has removed its quotes and spaces would otherwise split it
+/// into several strings. A target name without a dot is relative to the zone.
 fn presentation(rtype: &str, data: &str, zone: &str) -> String {
     if data.starts_with("\\#") {
         return data.to_owned();

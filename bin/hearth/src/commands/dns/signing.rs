@@ -13,6 +13,8 @@ use crate::commands::Env;
 use crate::commands::session::credentials_token;
 use crate::output::{Row, note};
 
+/// Shows the zone's signing algorithm and any rollover in progress, after requesting a change to `wanted` if
+/// that is set.
 pub(super) async fn algorithm(
     env: &Env,
     client: &DnsClient,
@@ -67,7 +69,8 @@ impl Row for KeyFile {
     }
 }
 
-/// A zone's name as BIND has it in file names: an escape such as `\047` becomes `%2F`, and no path separator remains.
+/// Encodes a zone name as BIND does in key file names. An escape such as `\047` becomes `%2F`, so the result
+/// contains no path separator.
 fn file_stem(zone: &str) -> String {
     let mut stem = String::new();
     let mut rest = zone.as_bytes();
@@ -84,6 +87,7 @@ fn file_stem(zone: &str) -> String {
     stem
 }
 
+/// Writes the zone's DNSSEC keys to `directory` as BIND's `.key` and `.private` files.
 pub(super) async fn export_keys(env: &Env, client: &DnsClient, zone: &str, directory: &Path) -> Result<()> {
     let exported = match client.export_keys(zone).await {
         Err(error) if error.kind() == Some(ErrorKind::Unauthenticated) => {

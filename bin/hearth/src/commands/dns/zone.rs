@@ -1,4 +1,4 @@
-//! `hearth dns zone`.
+//! `hearth dns zone`: creates, shows, updates, promotes and deletes zones.
 
 use anyhow::Result;
 use flashdns_client::DnsClient;
@@ -174,7 +174,7 @@ async fn create(env: &Env, client: &DnsClient, mut zone: CreateZone) -> Result<(
 }
 
 async fn delete(client: &DnsClient, name: &str, force: bool) -> Result<()> {
-    // A zone that cannot be read gets the error of the deletion itself.
+    // If the zone cannot be read, skip the check below and let the delete request report the error.
     let zone = client.get_zone(name).await.ok();
     let primary = zone.as_ref().filter(|zone| zone.primary.is_some());
     if let Some(zone) = primary.filter(|_| !force) {

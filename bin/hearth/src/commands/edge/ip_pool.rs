@@ -1,4 +1,4 @@
-//! `hearth ip-pool`.
+//! `hearth ip-pool`: manages the pools from which external addresses are allocated.
 
 use anyhow::Result;
 use hearth_types::{ErrorKind, Name};

@@ -40,7 +40,7 @@ impl Row for LoadBalancer {
     }
 }
 
-/// `current` with the changes that the options ask for.
+/// Returns the health check that results from applying the command-line options to `current`.
 fn health_check(settings: &BalancerSettings, current: &LoadBalancerHealthCheck) -> LoadBalancerHealthCheck {
     let mut check = settings.check.as_ref().unwrap_or(current).clone();
     let is_on = check.protocol != HealthCheckProtocol::None;
@@ -83,7 +83,8 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             show(env, &client.create_load_balancer(&project, &balancer).await?)
         }
         Command::Update { name, settings } => {
-            // `--check` replaces the check. A client that has not read the old one sends none of its unknown parts back.
+            // A client sends back the unknown fields of the objects that it has read. `--check` replaces the
+            // whole health check, so read the old one with a separate client in that case.
             let reader = match settings.check {
                 Some(_) => env.plasmavmc().await?,
                 None => client.clone(),

@@ -1,4 +1,4 @@
-//! Waiting for a started VM to boot.
+//! Waits for a started VM to boot.
 
 use std::time::{Duration, Instant};
 
@@ -13,10 +13,11 @@ use crate::output::{Progress, note};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// How long a plain `--wait` gives the firmware to find something to boot.
+/// How long `--wait` without a value waits for the firmware to find a boot device.
 const FIRMWARE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Waits until a running VM has reached `goal`. Without a goal, a VM that does not boot is only a warning.
+/// Waits until a running VM has reached `goal`. Without a goal, a boot failure is reported as a warning
+/// instead of an error.
 pub(crate) async fn wait(
     client: &PlasmaClient,
     (project, name): (&Name, &Name),

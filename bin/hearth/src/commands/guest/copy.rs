@@ -1,4 +1,4 @@
-//! `hearth vm cp`.
+//! `hearth vm cp`: copies a file to or from a guest.
 
 use std::path::{Path, PathBuf};
 
@@ -13,7 +13,7 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
 use crate::failure::fail;
 
-/// The permissions of a file that is created from standard input.
+/// Mode of a guest file that is created from standard input, and of a new downloaded file.
 const PRIVATE: u32 = 0o600;
 
 /// Splits `VM:PATH`. A local file with a colon in its name is written as `./NAME`.
@@ -80,7 +80,8 @@ async fn upload(
         ""
     };
     let path = format!("{path}{name}");
-    // The server refuses before it has read the body, which a client that is still sending sees as a broken connection.
+    // Write an empty file first, to get a useful error. The server rejects a request before it reads the
+    // body, which a client that is still sending sees only as a broken connection.
     client
         .write_guest_file(project, vm, &path, mode, Box::new(tokio::io::empty()))
         .await?;
@@ -88,12 +89,12 @@ async fn upload(
     written.with_context(|| format!("`{vm}:{path}` is incomplete"))
 }
 
-/// Removes a temporary file, also when the command is interrupted.
+/// Removes a temporary file on drop, including when the command is interrupted.
 struct Temporary(PathBuf);
 
 impl Drop for Temporary {
     fn drop(&mut self) {
-        // It is gone once it has been renamed.
+        // Removal fails harmlessly if the file has already been renamed into place.
         let _ = std::fs::remove_file(&self.0);
     }
 }
@@ -126,7 +127,8 @@ async fn download(
         // A device or a pipe must not be replaced.
         return copy_to(&mut File::create(&target).await.with_context(cannot_write)?).await;
     }
-    // An existing file is replaced only by a complete one.
+    // Download to a temporary file and rename it, so that an existing file is replaced only by a complete
+    // copy.
     let directory = target.parent().unwrap_or(Path::new("."));
     let temporary = Temporary(directory.join(format!(".hearth-cp-{:016x}", rand::random::<u64>())));
     let mut options = File::options();

@@ -1,4 +1,4 @@
-//! `hearth vm exec`.
+//! `hearth vm exec`: runs a command in a guest and relays its output and exit status.
 
 use std::io::{IsTerminal, Write};
 use std::time::{Duration, Instant};
@@ -16,9 +16,10 @@ use crate::commands::Env;
 use crate::failure::{ExitStatus, fail};
 use crate::output::{Format, escape_except};
 
+/// How long one status request waits for the command to exit.
 const WAIT_S: u32 = 10;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a VM may be out of reach, as during a migration or an agent's restart.
+/// How long the VM may be unreachable, for example during a migration or an agent restart.
 const MAX_OUTAGE: Duration = Duration::from_secs(30);
 
 pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, args: VmExec) -> Result<()> {
@@ -27,7 +28,7 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, args: 
     request.env = args.env.into_iter().collect();
     request.timeout_s = Some(args.timeout);
     if args.stdin {
-        // One byte more than the limit, so that the server refuses it.
+        // Read one byte more than the limit, so that the server rejects oversized input.
         let mut stdin = tokio::io::stdin().take(MAX_STDIN_BYTES as u64 + 1);
         let mut input = Vec::new();
         stdin
@@ -97,7 +98,8 @@ async fn wait(
                 continue;
             }
         }
-        // The node enforces the timeout, but forgets it if its agent restarts or the VM migrates.
+        // The node enforces the timeout, but loses it if the agent restarts or the VM migrates, so enforce it
+        // here as well.
         if begin.elapsed() > timeout {
             overdue = true;
             client.kill_exec(project, name, pid).await?;
@@ -105,7 +107,8 @@ async fn wait(
     }
 }
 
-/// Writes a guest's output unchanged, except to a terminal, which the guest must not control.
+/// Writes a guest's output. For a terminal, control characters are escaped so that the guest cannot control
+/// it. Other output is written unchanged.
 fn relay(base64: &str, is_terminal: bool, to: &mut dyn Write) -> Result<()> {
     let mut bytes = BASE64
         .decode(base64)
@@ -120,7 +123,7 @@ fn relay(base64: &str, is_terminal: bool, to: &mut dyn Write) -> Result<()> {
     }
 }
 
-/// As a shell reports it. Windows's larger codes become 255.
+/// Returns the exit status as a shell reports it. Codes above 255, which Windows can return, become 255.
 fn exit_status(exec: &Exec) -> u8 {
     let status = exec
         .exit_code

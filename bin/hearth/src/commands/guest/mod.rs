@@ -1,4 +1,4 @@
-//! Commands that reach into a guest, and what `hearth vm show` says about it.
+//! Commands that interact with a VM's guest, and the guest fields of `hearth vm show`.
 
 pub(super) mod boot;
 mod copy;
@@ -16,7 +16,7 @@ use plasmavmc_client::types::{Vm, VmState};
 use super::{Env, usage};
 use crate::cli::VmGuest;
 
-/// Longer than a node waits for a guest agent.
+/// Timeout for a guest info request. It is longer than the node's own timeout for the guest agent.
 const INFO_TIMEOUT: Duration = Duration::from_secs(8);
 
 pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, command: VmGuest) -> Result<()> {
@@ -31,7 +31,7 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
     }
 }
 
-/// The guest's state, if the VM runs and its node can report it.
+/// Returns the guest's state if the VM is running and its node can report it.
 pub(super) async fn info(client: &PlasmaClient, vm: &Vm) -> Option<GuestInfo> {
     if vm.state != VmState::Running {
         return None;
@@ -50,7 +50,7 @@ const fn describe(agent: GuestAgentState) -> &'static str {
     }
 }
 
-/// The guest's lines of `hearth vm show`.
+/// Returns the guest fields of `hearth vm show`.
 pub(super) fn details(guest: &GuestInfo) -> [(&'static str, String); 5] {
     let interfaces = guest.interfaces.iter();
     let addresses =

@@ -14,10 +14,11 @@ use plasmavmc_client::types::VmState;
 use crate::commands::vm::existing;
 use crate::failure::fail;
 
-/// With user-mode networking, this port leads to a guest's port 22 if the agent cannot listen on that one.
+/// With user-mode networking, the agent forwards this port to the guest's port 22 if it cannot listen on port
+/// 22 itself.
 const SHIFTED_PORT: u16 = 10_022;
 
-/// The user that cloud-init gives the SSH keys to in a distribution's cloud images.
+/// Returns the user for which cloud-init installs SSH keys in the distribution's cloud images.
 fn default_user(os_id: &str) -> &str {
     match os_id {
         "debian" | "ubuntu" | "fedora" | "almalinux" | "rocky" | "alpine" | "arch" | "freebsd" => os_id,
@@ -27,7 +28,8 @@ fn default_user(os_id: &str) -> &str {
     }
 }
 
-/// Whether `ssh` must be sent to [`SHIFTED_PORT`]. Port 22 of a loopback address is then closed, or the host's own SSH server.
+/// Returns whether `ssh` must connect to [`SHIFTED_PORT`]. In that case, port 22 of the loopback address is
+/// either closed or the host's own SSH server.
 fn needs_shifted_port(address: IpAddr, args: &[OsString]) -> bool {
     let uses_default_port = || {
         let settings = Command::new("ssh")
@@ -71,7 +73,7 @@ pub(super) async fn run(
             default_user(&os_id.unwrap_or_default()).to_owned()
         }
     };
-    // Addresses are reused, so the host key is remembered under the VM's id.
+    // Addresses are reused, so store the host key under the VM's id.
     let alias = format!("HostKeyAlias=hearth-{}", vm.id);
     let mut ssh = Command::new("ssh");
     if needs_shifted_port(address, args) {

@@ -1,4 +1,4 @@
-//! `hearth iam client`.
+//! `hearth iam client`: manages OAuth clients.
 
 use anyhow::Result;
 use hearth_types::ErrorKind;
@@ -13,7 +13,7 @@ use crate::commands::session::aegis_for_credentials;
 use crate::failure::fail;
 use crate::output::{Row, note};
 
-/// An older server sends only the name.
+/// Returns the client ID, or the name if the server is too old to send an ID.
 fn client_id(client: &OAuthClient) -> String {
     if client.client_id.is_empty() {
         client.name.to_string()
@@ -34,7 +34,7 @@ impl Row for OAuthClient {
     }
 }
 
-/// The new value of a list, from a repeatable option and `--clear`; `None` leaves the list unchanged.
+/// Combines a repeatable option and `--clear` into the new value of a list. `None` leaves the list unchanged.
 pub(super) fn list_change<T>(values: Vec<T>, clear: bool) -> Result<Option<Vec<T>>> {
     if clear && !values.is_empty() {
         let hint = "the new values replace the old ones, so omit --clear";
@@ -86,7 +86,7 @@ fn settings(args: ClientArgs, clear: &[ClientList]) -> Result<ClientSettings> {
     Ok(settings)
 }
 
-/// Whether the options change what tokens contain.
+/// Returns whether the options change the contents of the client's tokens.
 fn sets_tokens(args: &ClientArgs, clear: &[ClientList]) -> bool {
     let lists = [
         ClientList::Audiences,
@@ -173,7 +173,7 @@ pub(super) async fn run(env: &Env, command: Client) -> Result<()> {
         Client::List => env.out.list(&aegis.oauth_clients().await?),
         Client::Show { name } => {
             let client = aegis.oauth_client(&name).await?;
-            // A list of one, as in the first release.
+            // JSON output is a one-element list, for compatibility with the first release.
             env.out.one(std::slice::from_ref(&client), &details(&client))
         }
         Client::Create {
@@ -216,7 +216,8 @@ pub(super) async fn run(env: &Env, command: Client) -> Result<()> {
             env.out.one(&client, &details(&client))
         }
         Client::Secret { name, keep_old } => {
-            // Rotating a secret does not require the permission to read the client.
+            // Rotating a secret does not require permission to read the client, so fall back to its name if
+            // the read fails.
             let id = aegis
                 .oauth_client(&name)
                 .await

@@ -12,7 +12,7 @@ use crate::commands::session::aegis_for_credentials;
 use crate::failure::fail;
 use crate::output::{Row, note};
 
-/// An older server sends only the label.
+/// Returns the display name, or the name if the server is too old to send a display name.
 fn name(group: &wire::Group) -> String {
     if group.display_name.is_empty() {
         group.name.to_string()
@@ -28,7 +28,7 @@ impl Row for wire::Group {
     }
 }
 
-/// A bare name is a user's.
+/// Converts member arguments to subjects. A name without a `KIND/` prefix refers to a user.
 fn subjects(members: Vec<String>) -> Vec<String> {
     members
         .into_iter()

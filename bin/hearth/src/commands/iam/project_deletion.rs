@@ -22,7 +22,8 @@ impl Row for DeletedProject {
     }
 }
 
-/// Fails with an older server, which would silently ignore `feature`.
+/// Fails if the server is so old that it would silently ignore `feature`. Such a server is recognized by its
+/// missing quota endpoint.
 async fn require_support(aegis: &AegisClient, feature: &str, hint: &'static str) -> Result<()> {
     match aegis.quotas(None).await {
         Err(

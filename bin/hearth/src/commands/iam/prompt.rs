@@ -1,4 +1,4 @@
-//! Questions on the terminal.
+//! Interactive prompts for passwords and confirmations.
 
 use std::io::{IsTerminal as _, stdin};
 
@@ -20,7 +20,7 @@ fn read_line(prompt: &str) -> Result<String> {
     Ok(line.trim_end_matches(['\r', '\n']).to_owned())
 }
 
-/// A password from the terminal, without echo, or else from standard input.
+/// Reads a password from the terminal without echo, or from standard input if that is not a terminal.
 pub(crate) fn password(prompt: &str) -> Result<String> {
     if !has_terminal() {
         return secret_from_stdin();
@@ -31,7 +31,7 @@ pub(crate) fn password(prompt: &str) -> Result<String> {
     line
 }
 
-/// Asks a person for confirmation. A script is not asked.
+/// Asks the user for confirmation. Returns `true` without asking if standard input is not a terminal.
 pub(crate) fn confirm(question: &str) -> Result<bool> {
     Ok(!has_terminal()
         || matches!(

@@ -1,4 +1,4 @@
-//! `hearth iam provider`.
+//! `hearth iam provider`: manages external identity providers.
 
 use anyhow::Result;
 use hearth_types::ErrorKind;
@@ -99,7 +99,7 @@ pub(super) async fn run(env: &Env, command: Provider) -> Result<()> {
                 .await?
                 .set_identity_provider(&name, &spec)
                 .await?;
-            // A list of one, as in the first release.
+            // JSON output is a one-element list, for compatibility with the first release.
             env.out.one(std::slice::from_ref(&provider), &details(&provider))
         }
         Provider::Update {

@@ -34,7 +34,7 @@ pub(crate) fn read_ca(file: Option<PathBuf>) -> Result<Option<String>> {
     file.map(read).transpose()
 }
 
-/// An optional value as JSON spells it, without quotation marks.
+/// Formats a value as JSON does, but without quotes around a string, and as an empty string if it is absent.
 fn word(value: &impl Serialize) -> String {
     match serde_json::to_value(value).unwrap_or_default() {
         serde_json::Value::Null => String::new(),
@@ -214,7 +214,8 @@ async fn set_directory(env: &Env, given: DirectorySet) -> Result<()> {
         DirectoryKind::ActiveDirectory => wire::DirectoryKind::ActiveDirectory,
     });
     let aegis = aegis_for_credentials(env).await?;
-    // The API's default is false, because clients of 2da93797 cannot read a directory that has this setting.
+    // Enable `primary_groups` by default for a new directory. The API's own default is false, because clients
+    // built from commit 2da93797 cannot read a directory that has this setting.
     if settings.primary_groups.is_none() {
         let known = env.context.aegis().await?.directories().await?;
         settings.primary_groups = known

@@ -42,7 +42,8 @@ impl Row for ImportedUser {
     }
 }
 
-/// A file, or the concatenated files of `kc.sh export --dir`.
+/// Reads the file at `path`. If `path` is a directory written by Keycloak's `kc.sh export --dir`,
+/// concatenates its JSON files.
 fn read(path: &Path) -> Result<Vec<u8>> {
     if !path.is_dir() {
         return text_file::bytes("file", path, MAX_IMPORT_BYTES as u64);

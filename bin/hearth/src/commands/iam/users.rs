@@ -25,10 +25,10 @@ use crate::failure::{fail, kind};
 use crate::output::{Row, note};
 
 const PASSWORD_LENGTH: usize = 20;
-/// A VM can be created while Aegis is down, so the wait for the profile's keys is short.
+/// Timeout for reading the profile's SSH keys. It is short because a VM can be created while Aegis is down.
 const PROFILE_KEYS_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// An older server sends only the label.
+/// Returns the username, or the name if the server is too old to send a username.
 fn username(user: &wire::User) -> String {
     if user.username.is_empty() {
         user.name.to_string()
@@ -88,7 +88,7 @@ fn show_link(env: &Env, link: &PasswordLink) -> Result<()> {
         (Some(url), _) => ("link", url.clone()),
         (None, to) => ("sent to", to.clone().unwrap_or_default()),
     };
-    // Rounded, so that 7 days are not shown as 6.
+    // Add 30 seconds to round up, so that 7 days are not displayed as 6.
     let left_ms = (link.expires_s * 1000 + 30_000).saturating_sub(now_ms());
     env.out.one(link, &[place, ("expires in", span(left_ms))])
 }
@@ -124,7 +124,8 @@ async fn create(
     let name = new.name.to_lowercase();
     let mut candidates =
         std::iter::repeat_with(|| Alphanumeric.sample_string(&mut rand::rng(), PASSWORD_LENGTH));
-    // The server refuses a password that contains the name, which a short name makes likely.
+    // The server rejects a password that contains the username, which is likely by chance if the name is
+    // short.
     let generated = candidates
         .find(|password| name.is_empty() || !password.to_lowercase().contains(&name))
         .filter(|_| generate);
@@ -153,7 +154,7 @@ async fn create(
 
 async fn attributes(env: &Env, name: &str, set: Vec<(String, String)>, unset: &[String]) -> Result<()> {
     let changes = !set.is_empty() || !unset.is_empty();
-    // One client reads and writes, so that unknown fields are sent back.
+    // Read and write with the same client, so that unknown fields are sent back.
     let aegis = if changes {
         aegis_for_credentials(env).await?
     } else {
@@ -281,7 +282,8 @@ pub(super) async fn run(env: &Env, command: User) -> Result<()> {
             options.send_email = Some(send_email);
             options.encoding = encoding;
             options.realm = realm;
-            // Headers are compared without their punctuation.
+            // A comma would split the list. It can be replaced, because the server ignores punctuation when
+            // it compares headers.
             let headers: Vec<_> = ignore_column
                 .iter()
                 .map(|header| header.replace(',', " "))
@@ -389,7 +391,7 @@ pub(super) async fn ssh_key(env: &Env, command: SshKey) -> Result<()> {
     }
 }
 
-/// The SSH keys in the caller's profile, for a new VM.
+/// Returns the SSH keys in the caller's profile, to install in a new VM.
 pub(crate) async fn profile_ssh_keys(env: &Env) -> Vec<String> {
     let fetch = async { anyhow::Ok(env.context.aegis().await?.ssh_keys(None).await?) };
     match tokio::time::timeout(PROFILE_KEYS_TIMEOUT, fetch).await {
@@ -402,7 +404,8 @@ pub(crate) async fn profile_ssh_keys(env: &Env) -> Vec<String> {
             }
             keys.into_iter().map(|key| key.public_key).collect()
         }
-        // An older server has no profiles, and the request for the VM reports an ended session.
+        // Neither case needs a warning: an older server has no profiles, and an expired session is reported
+        // by the request that creates the VM.
         Ok(Err(error))
             if matches!(
                 kind(&error),
@@ -418,13 +421,15 @@ pub(crate) async fn profile_ssh_keys(env: &Env) -> Vec<String> {
     }
 }
 
-/// Works without a session: the keys in the node's data directory authorize it.
+/// Restores administrator access for the user `name`. This needs no session, because the keys in the node's
+/// data directory authorize it.
 pub(super) async fn recover_administrator(env: &Env, name: &str, password_stdin: bool) -> Result<()> {
     let layout = Layout::load(&data_dir(&env.global))?;
     let mut change = UserUpdate::default();
     change.password = password_stdin.then(secret_from_stdin).transpose()?;
     let files = layout.tls("root");
-    // Only the first node keeps an operator's certificate, and that node may be lost.
+    // Only the first node stores an operator certificate, and that node may be lost. On a joined node that
+    // has the CA key, issue a temporary certificate.
     let _temporary = if layout.spec.joined && pki::has_ca_key(&layout) {
         pki::name_machine(&layout, &pki::machine_name(&layout))?;
         Some([

@@ -1,4 +1,4 @@
-//! Checksum options: reading their values and verifying files.
+//! Parses the checksum options of a command and verifies files against them.
 
 use std::io::Read;
 use std::path::Path;
@@ -16,7 +16,8 @@ use crate::output::note;
 const FORMS: &str =
     "give a SHA-256 or SHA-512: the digest, a line of a checksum file, or that file's path or URL";
 
-/// Reads the value of a checksum option, for the file called `file_name`.
+/// Resolves a checksum option to the checksum of `file_name`. The value is a digest, a line of a checksum
+/// file, or the path or URL of such a file.
 pub(crate) async fn resolve(value: &str, wanted: Option<Algorithm>, file_name: &str) -> Result<Checksum> {
     let value = value.trim();
     let is_url = value.starts_with("https://") || value.starts_with("http://");

@@ -1,4 +1,4 @@
-//! Disk images.
+//! `hearth image`: imports, lists, publishes and deletes disk images.
 
 pub(super) mod checksum;
 mod source;
@@ -144,8 +144,8 @@ fn show(env: &Env, image: &ProjectImage) -> Result<()> {
     Ok(())
 }
 
-/// True when a project's route is closed: the caller may not use it, or the server predates it. The public images are
-/// open to everybody who is signed in, in a project or not.
+/// Returns whether a project's image route is unavailable, because the caller may not use it or the server
+/// predates it. Public images remain available to every signed-in user, even one without a project.
 fn is_out_of_reach(error: &ClientError) -> bool {
     matches!(
         error.kind(),
@@ -153,7 +153,7 @@ fn is_out_of_reach(error: &ClientError) -> bool {
     )
 }
 
-/// The images that can be used in one project.
+/// Operations on the images that one project can use: its own and the public ones.
 struct Images {
     client: PlasmaClient,
     project: Name,
@@ -184,7 +184,8 @@ impl Images {
         }
     }
 
-    /// The routes for public images know neither dots in names nor warnings; the project's listing does.
+    /// Replaces a public image with its entry in the project's listing, if there is one. The routes for
+    /// public images return neither warnings nor the dots in a name.
     async fn with_details(&self, image: ProjectImage) -> ProjectImage {
         let listed = self.client.list_project_images(&self.project).await;
         let mut listed = listed.into_iter().flat_map(|list| list.items);
@@ -197,7 +198,8 @@ impl Images {
             self.check_project().await?;
         }
         let (mut import, download) = source::obtain(args).await?;
-        // A downloaded descriptor must not name the files beside it.
+        // Flatten only local files: a downloaded descriptor must not be able to refer to other files in its
+        // directory.
         let flattened = match download {
             None => super::local_disk::flattened(&import.path, true).await?,
             Some(_) => None,
@@ -234,7 +236,8 @@ impl Images {
         Ok(image)
     }
 
-    /// Fails before a long download if the project cannot have images. An import never falls back to a public one.
+    /// Fails before a long download if the project cannot have images. An import never falls back to creating
+    /// a public image.
     async fn check_project(&self) -> Result<()> {
         match self.client.list_project_images(&self.project).await {
             Err(ClientError::Api { detail, .. }) if detail.kind == ErrorKind::NotFound => Err(fail(
@@ -249,8 +252,10 @@ impl Images {
         }
     }
 
-    /// Deletes the project's own image, or else the public one. The own one is tried first and without a look-up, so that
-    /// a repetition under an idempotency key cannot go on to a public image of the same name.
+    /// Deletes the project's own image, or else the public image of that name.
+    ///
+    /// The project's image is deleted first, without a prior lookup, so that a retry with the same
+    /// idempotency key cannot go on to delete a public image of the same name.
     async fn delete(&self, name: &ImageName, project_is_explicit: bool) -> Result<()> {
         let refused = match self.client.delete_project_image(&self.project, name).await {
             Err(error) if is_out_of_reach(&error) => error,
@@ -262,14 +267,15 @@ impl Images {
                 match meant {
                     Some(image) if !image.public => Err(refused.into()),
                     Some(_) => Ok(self.client.delete_image(name.label()).await?),
-                    // It may be hidden because an earlier deletion was interrupted, or gone under this very key.
+                    // The public image may be unlisted because an earlier deletion was interrupted, or
+                    // already deleted under the same idempotency key.
                     None => match self.client.delete_image(name.label()).await {
                         Err(error) if is_out_of_reach(&error) => Err(refused.into()),
                         done => Ok(done?),
                     },
                 }
             }
-            // A mistyped project must not cost the public image.
+            // A mistyped project name must not cause the public image to be deleted.
             Err(error) if project_is_explicit && is_out_of_reach(&error) => Err(fail(
                 error.kind().unwrap_or(ErrorKind::NotFound),
                 format!("cannot look up `{name}` in project `{}`: {error}", self.project),

@@ -1,4 +1,4 @@
-//! From the arguments of `image import` to a verified local file with a name.
+//! Resolves the arguments of `hearth image import` to a verified local file and an image name.
 
 use std::path::Path;
 
@@ -15,17 +15,19 @@ use crate::commands::fetch::{Fetched, fetch};
 use crate::failure::fail;
 use crate::output::note;
 
-/// Endings that say how a file is stored and not what it is.
+/// Extensions of disk, archive and compression formats, which are stripped to derive an image name.
 const EXTENSIONS: &[&str] = &[
     "qcow2", "qcow", "raw", "img", "vmdk", "vhd", "vhdx", "vdi", "qed", "ova", "iso", "box", "xz", "gz",
     "zst", "zstd", "bz2", "zip", "tar", "tgz", "txz", "tbz2",
 ];
 
-/// The upload, and the download that it reads from and that is removed when dropped.
+/// Downloads the source if necessary and verifies its checksums. Returns the import request, and the download
+/// that it reads from, which is deleted on drop.
 pub(super) async fn obtain(args: ImageImportArgs) -> Result<(ImageImport, Option<Fetched>)> {
     let format = args.format.as_deref().map(parse_format).transpose()?;
     let is_url = args.source.contains("://");
-    // A file wins over a well-known name, as it did before there were any.
+    // An existing file takes precedence over a catalog name, for compatibility with releases that had no
+    // catalog.
     let is_file = !is_url
         && Path::new(&args.source)
             .metadata()
@@ -87,7 +89,7 @@ pub(super) async fn obtain(args: ImageImportArgs) -> Result<(ImageImport, Option
     ))
 }
 
-/// Checks a source that is not a well-known name.
+/// Validates a source that is not the name of a catalog image.
 fn check_other_source(args: &ImageImportArgs, exists: bool) -> Result<()> {
     let source = &args.source;
     if !exists && !source.contains('/') && !Path::new(source).exists() {

@@ -14,7 +14,8 @@ use crate::output::note;
 /// How long restarted processes may take to report their build to Aegis.
 const REPORT_LIMIT: Duration = Duration::from_secs(60);
 
-/// Waits until the processes of a finished upgrade have reported. If some never do, finalizing names them.
+/// Waits until all processes have reported their new build after an upgrade. A timeout is ignored, because
+/// finalizing lists the processes that are still outdated.
 pub(super) async fn wait_for_reports(env: &Env) {
     let have_reported = async || {
         let status = env.context.aegis().await?.feature_level().await?;

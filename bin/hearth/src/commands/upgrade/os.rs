@@ -1,4 +1,5 @@
-//! Rolling OS updates of bare-metal nodes. Each node decides about its own trial, so the command can be interrupted and run again.
+//! Rolling OS updates of bare-metal nodes. Each node decides by itself whether its trial boot succeeded, so
+//! the command can be interrupted and run again.
 
 use std::path::Path;
 use std::time::{Duration, Instant, UNIX_EPOCH};
@@ -17,10 +18,12 @@ use crate::commands::{Env, maintenance, node};
 use crate::failure::fail;
 use crate::output::{Row, note};
 
-/// For staging, or for two shutdowns and boots. The health timeout is added.
+/// Timeout for one step: staging an image, or two shutdowns and boots. The rollout's health timeout is added
+/// to it.
 const STEP_LIMIT: Duration = Duration::from_secs(3600);
-/// For the API to return after a reboot.
+/// How long the API may take to become available after a reboot.
 const API_LIMIT: Duration = Duration::from_secs(600);
+/// How to wait for VMs to migrate off a node and back.
 const MIGRATIONS: Wait = Wait {
     wait: true,
     timeout: 4 * 3600,
@@ -31,7 +34,7 @@ const POLL: Duration = Duration::from_secs(5);
 struct Shown {
     node: Name,
     os: Option<OsStatus>,
-    /// Why it does not say.
+    /// Why the node's OS status could not be read.
     error: Option<String>,
 }
 
@@ -126,7 +129,7 @@ async fn status(env: &Env, machine: &Machine) -> Result<OsStatus> {
     })
 }
 
-/// Waits for the end of the node's current step, through its reboots.
+/// Waits until the node has finished its current step. Errors are retried, because the node may be rebooting.
 async fn idle(env: &Env, machine: &Machine, rollout: &Rollout) -> Result<OsStatus> {
     let deadline = Instant::now() + STEP_LIMIT + Duration::from_secs(rollout.health_timeout.into());
     while Instant::now() < deadline {
@@ -143,7 +146,8 @@ async fn idle(env: &Env, machine: &Machine, rollout: &Rollout) -> Result<OsStatu
     ))
 }
 
-/// Without an `image` it is a rollback, to what the spare slots hold.
+/// Moves the selected nodes to the image `target`, one at a time. Without an `image`, this is a rollback to
+/// the image in the nodes' spare slots.
 async fn roll(
     env: &Env,
     data: &Path,
@@ -164,7 +168,8 @@ async fn roll(
     if image.is_none() {
         chosen.reverse();
     }
-    // This command ends with its machine, which therefore is the last of its kind.
+    // An update starts with the control-plane nodes, and a rollback with the compute-only nodes. The local
+    // node goes last in its group, because rebooting it ends this command.
     let own = hearth_node::Layout::load(data)
         .ok()
         .map(|layout| layout.spec.name);
@@ -204,6 +209,8 @@ async fn roll(
     Ok(())
 }
 
+/// Returns the bare-metal nodes among `machines` with their OS status, restricted to `only` unless that is
+/// empty.
 async fn choose<'a>(
     env: &Env,
     machines: &'a [Machine],
@@ -233,6 +240,7 @@ async fn choose<'a>(
     Ok(chosen)
 }
 
+/// Uploads `image` to a node and waits until the node has written it to its spare slot.
 async fn stage(env: &Env, machine: &Machine, image: &Image, rollout: &Rollout) -> Result<()> {
     let node = &machine.node;
     let id = &image.files[2].release;
@@ -263,7 +271,8 @@ async fn stage(env: &Env, machine: &Machine, image: &Image, rollout: &Rollout) -
     ))
 }
 
-/// Drains the node, tries the image, and brings the VMs back, whichever image the node ends up with.
+/// Drains the node, starts a trial boot of `image`, and moves the VMs back, even if the node falls back to
+/// its old image.
 async fn reboot(
     env: &Env,
     machines: &[Machine],
@@ -314,7 +323,7 @@ async fn reboot(
                 ));
             }
         }
-        // Again, because a drain can take hours.
+        // Check the cluster again, because a drain can take hours.
         gate(env, machines, machine).await?;
         note(format!("rebooting {name} into image {image}"));
         let step = OsUpdate::Boot(TrialBoot {
@@ -328,7 +337,8 @@ async fn reboot(
     if was_in_service {
         end_maintenance(env, name).await?;
     }
-    // The response may have been lost in the reboot.
+    // Check the running image before `begun`, because the reboot may have dropped the response to a
+    // successful request.
     if after.running == Some(image.to_string()) {
         return Ok(());
     }

@@ -1,4 +1,4 @@
-//! A directory with a bare-metal image and its signed manifest.
+//! Verifies and signs a directory that contains a bare-metal image and its manifest.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -18,11 +18,12 @@ use crate::output::note;
 pub(super) struct Image {
     pub(super) directory: PathBuf,
     pub(super) signed: SignedImage,
+    /// The kernel, the initrd and the system image, in that order.
     pub(super) files: [ImageFile; 3],
 }
 
 impl Image {
-    /// Checks the signature and every file.
+    /// Opens an image directory, and verifies the manifest's signature and the digest of every file.
     pub(super) fn open(directory: PathBuf) -> Result<Self> {
         let unusable = |why: String| {
             let message = format!(
@@ -69,6 +70,7 @@ fn describe(directory: &Path, name: &str) -> Result<Artifact> {
     })
 }
 
+/// Writes a signed manifest for the image in `directory`. Creates `key_file` if it does not exist.
 pub(super) fn sign(directory: &Path, key_file: &Path) -> Result<()> {
     let files: Result<_> = ARTIFACTS
         .into_iter()

@@ -1,4 +1,5 @@
-//! Transfers a zone to the user's machine, which the old primary is more likely to allow than the cluster.
+//! AXFR client for zone imports. The transfer runs on the user's machine, because the old primary is more
+//! likely to allow transfers from there than from the cluster.
 
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
@@ -22,10 +23,10 @@ use tokio::{
 use crate::failure::fail;
 
 const DNS_PORT: u16 = 53;
-/// Longest wait for the connection, and for each message.
+/// Timeout for connecting, and for receiving each message.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The zone as a zone file.
+/// Transfers `zone` from `server` and returns it as the text of a zone file.
 pub(super) async fn transfer(zone: &str, server: &str, key: Option<Key>) -> Result<String> {
     // A private zone is addressed as `NAME@PROJECT`.
     let name = zone.split_once('@').map_or(zone, |(name, _)| name);
@@ -81,7 +82,8 @@ async fn receive(apex: DnsName, server: &str, key: Option<Key>) -> Result<String
             .as_mut()
             .map_or(Ok(()), |replies| replies.check(&message, now_s()));
         is_complete = match (verified, incoming.take(&message)) {
-            // A refusal is often unsigned, and its code says more than the missing signature.
+            // A refusal is often unsigned, and its response code is more useful than a missing-signature
+            // error.
             (Ok(()) | Err(ReplyError::Unsigned), Err(error)) => bail!(error),
             (Err(error), _) => bail!(error),
             (Ok(()), Ok(is_last)) => is_last,

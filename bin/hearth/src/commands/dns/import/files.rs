@@ -1,4 +1,5 @@
-//! Reads a zone file and the files that it includes. The server never opens a path.
+//! Reads a zone file and the files that it includes. The CLI sends their contents, so the server never opens
+//! a path.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -11,12 +12,12 @@ use super::invalid;
 use crate::commands::text_file;
 use crate::output::note;
 
-/// The main file's text, and that of each included file by the name that `$INCLUDE` gives it.
+/// Returns the text of the main file, and the text of each included file keyed by its name in `$INCLUDE`.
 pub(super) fn read(main: &Path, directory: Option<&Path>) -> Result<(String, BTreeMap<String, String>)> {
     read_below(None, main, directory)
 }
 
-/// Resolves `name` against `base`, or if it is absolute, against `root`.
+/// Resolves a relative `name` against `base`, and an absolute one against `root` if that is set.
 pub(super) fn resolve(root: Option<&Path>, base: &Path, name: &str) -> PathBuf {
     match root.filter(|_| name.starts_with('/')) {
         Some(root) => root.join(name.trim_start_matches('/')),
@@ -24,6 +25,7 @@ pub(super) fn resolve(root: Option<&Path>, base: &Path, name: &str) -> PathBuf {
     }
 }
 
+/// Like [`read`], but resolves absolute `$INCLUDE` paths under `root`, such as the name server's chroot.
 pub(super) fn read_below(
     root: Option<&Path>,
     main: &Path,
@@ -80,6 +82,8 @@ pub(super) fn read_below(
     Ok((text, includes))
 }
 
+/// Reads and decodes one file, and subtracts its size from `budget`, the number of bytes that the import may
+/// still read.
 fn read_text(path: &Path, budget: &mut usize) -> Result<String> {
     let bytes = text_file::bytes("zone file", path, MAX_IMPORT_BYTES as u64)?;
     *budget = budget.checked_sub(bytes.len()).ok_or_else(|| {

@@ -1,4 +1,4 @@
-//! The serials in the files that BIND keeps beside a zone file.
+//! Reads SOA serials from the journal and inline-signing files that BIND stores next to a zone file.
 
 use std::fs::File;
 use std::io::{ErrorKind, Read};
@@ -9,12 +9,14 @@ use flashdns_client::import::ImportZone;
 use flashdns_core::zonefile::{Admission, ZoneContents};
 use flashdns_core::{DnsName, serial};
 
-/// Where a journal's header has the serial after its last change.
+/// Offset in a journal's header of the serial after its last change.
 const JOURNAL_END_SERIAL: usize = 24;
-/// Where the first RRset of a zone in raw format begins: its total length, class and type.
+/// Size of the header of a zone file in raw format. Each RRset after it starts with its total length, class
+/// and type.
 const RAW_HEADER_BYTES: usize = 24;
+/// Class IN followed by type SOA, read as one big-endian `u32`.
 const IN_SOA: u32 = 0x0001_0006;
-/// The serial and the four timers, which end an SOA.
+/// Size of the serial and the four timers at the end of an SOA record.
 const SOA_NUMBERS_BYTES: usize = 20;
 
 pub(super) fn beside(file: &Path, suffix: &str) -> PathBuf {
@@ -23,7 +25,7 @@ pub(super) fn beside(file: &Path, suffix: &str) -> PathBuf {
     path.into()
 }
 
-/// Empty if the file does not exist.
+/// Reads the first 64 KiB of a file. Returns no bytes if the file does not exist.
 fn head(path: &Path) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     match File::open(path).and_then(|file| file.take(64 << 10).read_to_end(&mut bytes)) {
@@ -42,7 +44,7 @@ fn end_serial(journal: &[u8]) -> Option<u32> {
     number(journal, JOURNAL_END_SERIAL).filter(|_| journal.starts_with(b";BIND LOG V9"))
 }
 
-/// The records at the apex.
+/// Parses a zone file and keeps only the records at the apex.
 pub(super) fn read_apex(apex: &DnsName, zone: &ImportZone) -> Result<ZoneContents> {
     let mut rule = |name: &DnsName, _| {
         if name == apex {
@@ -69,12 +71,14 @@ pub(super) fn check(journal: &Path, apex: &DnsName, zone: &ImportZone) -> Result
     Ok(())
 }
 
-/// The serial that secondaries have of a zone with inline signing, which is ahead of the zone file's.
+/// Returns the serial of an inline-signed zone: the newer of those in its `.signed` file and in that file's
+/// journal. Secondaries have this serial, which is ahead of the one in the unsigned zone file.
 pub(super) fn signed_serial(file: &Path) -> Result<Option<u32>> {
     let raw = head(&beside(file, ".signed"))?;
     let mut at = RAW_HEADER_BYTES;
     let mut dumped = None;
-    // The apex comes first, with the SOA after its signature.
+    // Scan the RRsets for the SOA. The apex comes first, and its SOA follows the SOA's signature. The
+    // header's first field is the file format, where 2 means raw.
     while let Some(length) =
         number(&raw, at).filter(|length| *length > 0 && number(&raw, 0) == Some(2) && dumped.is_none())
     {

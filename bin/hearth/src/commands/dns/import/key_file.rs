@@ -1,4 +1,4 @@
-//! TSIG key files, as `dig -k` and `kdig -k` read them.
+//! Parses TSIG key files in the formats of `dig -k` and `kdig -k`.
 
 use std::path::Path;
 

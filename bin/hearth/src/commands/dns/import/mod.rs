@@ -15,7 +15,7 @@ use crate::commands::Env;
 use crate::failure::fail;
 use crate::output::{Format, escape, note, print};
 
-/// Line numbers of one note that are printed; `--output json` has more.
+/// Maximum number of line numbers printed for one note. `--output json` includes more.
 const MAX_SHOWN_LINES: usize = 20;
 
 fn invalid(message: impl Into<String>, hint: &str) -> anyhow::Error {
@@ -32,7 +32,8 @@ pub(super) async fn export(env: &Env, args: ExportArgs) -> Result<()> {
     }
 }
 
-/// With `create`, a zone that does not exist is created in the current project.
+/// Imports a zone from a zone file or by AXFR. With `create`, a zone that does not exist is created in the
+/// current project.
 pub(super) async fn import(env: &Env, args: ImportArgs, create: bool) -> Result<()> {
     let mut import = ImportZone::default();
     if let Some(path) = &args.file {
@@ -70,7 +71,8 @@ pub(super) async fn import(env: &Env, args: ImportArgs, create: bool) -> Result<
     show(env, &report)
 }
 
-/// A transfer has no lines that the user could look up.
+/// Describes which input a note refers to: line numbers for a zone file, or only a record count for a zone
+/// transfer, which has no lines that the user could look up.
 fn location(note: &ImportNote, has_lines: bool) -> String {
     if !has_lines {
         return format!("{} transferred records", note.count);

@@ -1,4 +1,4 @@
-//! The zones of a BIND configuration.
+//! Converts the zones of a BIND configuration into FlashDNS zones.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +15,8 @@ use crate::cli::ImportServerArgs;
 use crate::commands::dns::import::{files, journal};
 use crate::output::note;
 
-/// Statements that are imported, or that mean nothing outside BIND.
+/// Statements that are either imported or meaningless outside BIND. Any other statement is reported as not
+/// imported.
 const HANDLED: &str = "acl key server primaries masters remote-servers controls logging directory pid-file type file journal \
     allow-query allow-query-on match-clients match-destinations allow-transfer also-notify notify allow-update update-policy \
     dnssec-policy auto-dnssec inline-signing key-directory catalog-zones masterfile-format";
@@ -25,14 +26,16 @@ const LOCAL_ZONES: &str = "localhost. localhost.localdomain. 0.in-addr.arpa. 127
 
 pub(super) struct Bind {
     pub(super) zones: BTreeMap<DnsName, Statement>,
-    /// The statements of the view, then those of `options`.
+    /// Default zone settings: the statements of the selected view, followed by those of `options`.
     defaults: Statement,
-    /// Keys, ACLs and other named things; the view's come first.
+    /// Keys, ACLs and other named definitions. Those of the selected view come first, so they take
+    /// precedence.
     definitions: Statement,
     paths: Paths,
     publish_restricted: bool,
 }
 
+/// Returns a note that lists the statements which are not in `HANDLED`, if there are any.
 fn unhandled<'a>(statements: impl Iterator<Item = &'a Statement>) -> Option<String> {
     let names = BTreeSet::from_iter(
         statements
@@ -125,6 +128,7 @@ impl Bind {
         })
     }
 
+    /// Returns the zone's own setting, or else the default from the view or `options`.
     fn setting<'a>(&'a self, zone: &'a Statement, name: &'static str) -> Option<&'a Statement> {
         zone.get(name).or_else(|| self.defaults.get(name))
     }
@@ -134,7 +138,7 @@ impl Bind {
         Some(!["no", "false", "0", "off", "none"].contains(&value.as_str()))
     }
 
-    /// `None`: the zone is skipped, and `notes` says why.
+    /// Reads one zone. Returns `None` if the zone is skipped, and adds the reason to `notes`.
     pub(super) fn zone(&self, name: &DnsName, notes: &mut Vec<String>) -> Result<Option<Zone>> {
         let zone = self.zones.get(name).context("the zone is not defined")?;
         let kind = zone
@@ -224,7 +228,8 @@ impl Bind {
         }))
     }
 
-    /// `None` if the rule is absent or cannot be expressed. A new zone then admits nobody, and an existing one keeps its options.
+    /// Reads the access rule `rule` of a zone. Returns `None` if the rule is absent or FlashDNS cannot
+    /// express it. In that case a new zone denies all clients, and an existing zone keeps its options.
     fn acl(&self, zone: &Statement, rule: &'static str, notes: &mut Vec<String>) -> Option<Acl> {
         let acl = Acl::read(&self.definitions, self.setting(zone, rule)?);
         let acl = acl
@@ -237,6 +242,7 @@ impl Bind {
         Some(acl)
     }
 
+    /// Converts `allow-transfer`, `also-notify` and `notify` to zone options.
     fn transfers(&self, zone: &Statement, notes: &mut Vec<String>) -> ZoneUpdate {
         let acl = self.acl(zone, "allow-transfer", notes);
         notes.extend(acl.is_none().then(|| {
@@ -269,6 +275,8 @@ impl Bind {
         options
     }
 
+    /// Returns the keys that may update the whole zone. A narrower `update-policy` rule is reported in
+    /// `notes` and not imported, as is every rule of a policy that contains a `deny`.
     fn update_keys(&self, zone: &Statement, name: &DnsName, notes: &mut Vec<String>) -> Result<Vec<String>> {
         let Some(policy) = zone.get("update-policy") else {
             let acl = self.acl(zone, "allow-update", notes).unwrap_or_default();
@@ -301,6 +309,7 @@ impl Bind {
         Ok(keys)
     }
 
+    /// Reads the records of a primary zone, and its DNSSEC keys if it is signed.
     fn primary(&self, zone: &Statement, name: &DnsName, notes: &mut Vec<String>) -> Result<Contents> {
         let path = |statement: &Statement| self.paths.resolve(statement.word(1));
         let file = path(zone.get("file").context("it has no `file`")?);
@@ -316,7 +325,7 @@ impl Bind {
             name,
             &records,
         )?;
-        let set = |rtype| apex.names.get(name)?.iter().find(|set| set.rtype() == rtype);
+        let set = |rtype| apex.names.get(name)?.iter().find(|rrset| rrset.rtype() == rtype);
         let is_managed = ["dnssec-policy", "auto-dnssec"]
             .into_iter()
             .any(|rule| self.is_enabled(zone, rule) == Some(true));

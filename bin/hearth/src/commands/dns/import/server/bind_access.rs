@@ -1,4 +1,4 @@
-//! BIND's address match lists and lists of servers.
+//! Parses BIND's address match lists and server lists.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -11,16 +11,18 @@ use super::{key_name, network};
 const MAX_ELEMENTS: usize = 4096;
 const ANY: [&str; 2] = ["0.0.0.0/0", "::/0"];
 
-/// Admits a client that has one of the addresses, or one of the keys.
+/// An access list that allows a client which matches any of the networks or keys.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Acl {
     pub(super) networks: Vec<String>,
     pub(super) keys: Vec<String>,
-    /// It also has `localhost` or `localnets`, which mean something else on another host.
+    /// Whether the list also contains `localhost` or `localnets`, which would mean different addresses on
+    /// another host.
     pub(super) has_local: bool,
 }
 
-/// The elements of a list, last first. BIND reads `none` as `!any`, which hides the rest of that list.
+/// Returns the elements of a list in reverse order, to be popped from a stack. Elements from `none` onwards
+/// are dropped, because BIND reads `none` as `!any` and never reaches them.
 fn elements(list: &Statement) -> Vec<&Statement> {
     list.block
         .split(|element| element.is("none"))
@@ -32,7 +34,7 @@ fn elements(list: &Statement) -> Vec<&Statement> {
 }
 
 impl Acl {
-    /// Fails for a list that is more than a union of networks and keys.
+    /// Expands an address match list. Fails if the list is not a plain union of networks and keys.
     pub(super) fn read(config: &Statement, list: &Statement) -> Result<Self> {
         ensure!(list.words.len() == 1, "it is limited to a port or transport");
         let mut acl = Self::default();
@@ -66,7 +68,8 @@ impl Acl {
     }
 }
 
-/// The addresses in `primaries` or `also-notify`, and the key that all of them use.
+/// Returns the addresses in a `primaries` or `also-notify` list, and the key that they share. Fails if they
+/// use different keys.
 pub(super) fn servers(config: &Statement, list: &Statement) -> Result<(Vec<String>, Option<String>)> {
     let mut found = Vec::<(String, Option<String>)>::new();
     let mut pending = vec![(list, "53", None)];
@@ -108,7 +111,7 @@ pub(super) fn servers(config: &Statement, list: &Statement) -> Result<(Vec<Strin
     bail!("it has more than {MAX_ELEMENTS} elements")
 }
 
-/// The key of the `server` statement for an address.
+/// Returns the key of the most specific `server` statement that matches `address`.
 fn server_key(config: &Statement, address: IpAddr) -> Option<&str> {
     let matches = config.all("server").filter_map(|server| {
         let network: ipnet::IpNet = network(server.word(1))?.parse().ok()?;

@@ -9,7 +9,7 @@ use flashdns_core::{DnsName, RrSet, Rtype, dnssec::keys, text};
 use crate::commands::dns::key_files;
 use crate::commands::text_file;
 
-/// The zone's `K*.key` files, with their key tags.
+/// Lists the zone's `K*.key` files in `directory`, with their key tags.
 fn key_files_in(directory: &Path, zone: &DnsName) -> Result<Vec<(u16, PathBuf)>> {
     let prefix = format!("K{}+", zone.to_string().replace("\\047", "%2F"));
     let mut found = Vec::new();
@@ -34,7 +34,8 @@ fn key_files_in(directory: &Path, zone: &DnsName) -> Result<Vec<(u16, PathBuf)>>
     Ok(found)
 }
 
-/// BIND keeps the files of keys that it has removed from the zone, or not yet added.
+/// Returns whether BIND currently publishes the key. BIND also has files for keys that it has removed from
+/// the zone or not yet added.
 fn is_published(public: &Path) -> Result<bool> {
     let state = public.with_extension("state");
     let text = text_file::read(
@@ -42,6 +43,8 @@ fn is_published(public: &Path) -> Result<bool> {
         if state.try_exists()? { &state } else { public },
     )?;
     let field = |name| text.split_whitespace().skip_while(|word| *word != name).nth(1);
+    // Key files store times as `YYYYMMDDHHMMSS`, so the current time in that form can be compared as a
+    // string.
     let mut now = humantime::format_rfc3339_seconds(
         std::time::UNIX_EPOCH + std::time::Duration::from_secs(hearth_service::clock::now_s()),
     )
@@ -56,7 +59,11 @@ fn is_published(public: &Path) -> Result<bool> {
     })
 }
 
-/// `dnskeys` is the set in the zone file, if that is signed.
+/// Loads the zone's published keys from the first of `directories` that contains any.
+///
+/// `dnskeys` is the DNSKEY RRset of the zone file, if that is signed. A DNSKEY without a key file is imported
+/// without a private key. `is_managed` means that BIND signs the zone itself, so that the key files also
+/// determine which keys are published.
 pub(super) fn find(
     directories: &[PathBuf],
     zone: &DnsName,

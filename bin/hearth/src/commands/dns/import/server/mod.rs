@@ -1,6 +1,8 @@
-//! `hearth dns import-server`: reads another server's zones one at a time, and reports on each.
+//! `hearth dns import-server`: imports the zones of a BIND or PowerDNS server one at a time, and reports the
+//! result for each.
 //!
-//! An access rule that FlashDNS cannot express is left out and named, never widened.
+//! An access rule that FlashDNS cannot express is omitted and reported. It is never replaced by a more
+//! permissive rule.
 
 mod bind;
 mod bind_access;
@@ -25,11 +27,11 @@ use crate::failure::{fail, kind};
 use crate::output::{Format, Row, note};
 use target::Target;
 
-/// A zone of the old server.
+/// A zone read from the old server.
 struct Zone {
     contents: Contents,
     options: ZoneUpdate,
-    /// The keys that the other fields name.
+    /// The TSIG keys that `contents` and `options` refer to.
     tsig_keys: Vec<CreateKey>,
 }
 
@@ -37,7 +39,7 @@ enum Contents {
     Primary {
         records: ImportZone,
         signing: Option<(Vec<ImportedKey>, Denial)>,
-        /// The serial that secondaries have, if that is not the one in `records`.
+        /// The serial that secondaries have received, if it differs from the one in `records`.
         served_serial: Option<u32>,
     },
     Secondary(Box<CreateZone>),
@@ -77,7 +79,7 @@ enum Source {
     PowerDns(powerdns::PowerDns),
 }
 
-/// An address or a network, as FlashDNS shows it. `10/8` is short for `10.0.0.0/8`.
+/// Converts an address or network to the CIDR form that FlashDNS displays. `10/8` is short for `10.0.0.0/8`.
 fn network(text: &str) -> Option<String> {
     let Some((address, prefix)) = text.split_once('/') else {
         return Some(IpNet::from(text.parse::<std::net::IpAddr>().ok()?).to_string());
@@ -107,6 +109,7 @@ fn tsig_key(name: &str, algorithm: &str, secret: &str) -> CreateKey {
     key
 }
 
+/// Returns the names of all TSIG keys that a zone refers to.
 fn key_names(contents: &Contents, options: &ZoneUpdate) -> std::collections::BTreeSet<String> {
     let inbound = match contents {
         Contents::Secondary(zone) => zone.key.as_ref(),

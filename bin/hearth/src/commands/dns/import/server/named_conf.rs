@@ -1,4 +1,5 @@
-//! The syntax of named.conf, with its `include` statements expanded. Errors never quote the file, which holds secrets.
+//! Parser for named.conf that expands `include` statements. Errors never quote the file, because it contains
+//! secrets.
 
 use std::path::{Path, PathBuf};
 
@@ -7,13 +8,14 @@ use anyhow::{Context as _, Result, bail, ensure};
 use crate::commands::dns::import::files::resolve;
 use crate::commands::text_file;
 
-/// The total of all files. Each counts as at least `MIN_FILE_BYTES`, which bounds their number too.
+/// Maximum total size of all files. Each file counts as at least `MIN_FILE_BYTES`, which also limits the
+/// number of files.
 const MAX_BYTES: usize = 32 << 20;
 const MIN_FILE_BYTES: usize = 512;
-/// Of blocks and included files together.
+/// Maximum nesting depth, counting both blocks and included files.
 const MAX_DEPTH: usize = 32;
 
-/// Words, and the statements between its braces.
+/// One statement: its words, and the statements nested in its braces.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Statement {
     pub(super) words: Vec<String>,
@@ -25,14 +27,14 @@ impl Statement {
         self.words.get(index).map_or("", String::as_str)
     }
 
-    /// Whether the first word is one of the keywords, which are separated by spaces.
+    /// Returns whether the first word is one of the space-separated `keywords`.
     pub(super) fn is(&self, keywords: &str) -> bool {
         keywords
             .split(' ')
             .any(|keyword| keyword.eq_ignore_ascii_case(self.word(0)))
     }
 
-    /// The word after a keyword.
+    /// Returns the word that follows `keyword`.
     pub(super) fn after(&self, keyword: &str) -> Option<&str> {
         Some(
             self.word(
@@ -44,6 +46,7 @@ impl Statement {
         )
     }
 
+    /// Returns the nested statements that start with one of `keywords`.
     pub(super) fn all(&self, keywords: &'static str) -> impl Iterator<Item = &Self> {
         self.block.iter().filter(move |statement| statement.is(keywords))
     }
@@ -52,6 +55,7 @@ impl Statement {
         self.all(keywords).next()
     }
 
+    /// Finds the nested statement `KEYWORD NAME`, ignoring case and a trailing dot.
     pub(super) fn named(&self, keywords: &'static str, name: &str) -> Option<&Self> {
         self.all(keywords).find(|found| {
             found
@@ -67,6 +71,7 @@ enum Token<'t> {
     Mark(char),
 }
 
+/// Consumes the next token of `rest`, skipping whitespace and comments.
 fn token<'t>(rest: &mut &'t str) -> Result<Option<Token<'t>>> {
     loop {
         *rest = rest.trim_start_matches(|c: char| c.is_whitespace() || c == hearth_text::BOM || c == '\x1a');
@@ -111,9 +116,11 @@ fn token<'t>(rest: &mut &'t str) -> Result<Option<Token<'t>>> {
     Ok(Some(token))
 }
 
-/// Where BIND finds its files.
+/// The directories against which BIND resolves file names.
 pub(super) struct Paths {
+    /// The base of absolute paths: a chroot, or a copy of the server's files.
     pub(super) root: Option<PathBuf>,
+    /// The base of relative paths, set by the `directory` option.
     pub(super) directory: PathBuf,
 }
 
@@ -182,6 +189,8 @@ impl Reader {
             .concat())
     }
 
+    /// Parses statements up to the closing brace, or up to the end of the file if `in_braces` is false.
+    /// `parent` is the keyword of the enclosing statement, and is empty at the top level.
     fn block(
         &mut self,
         rest: &mut &str,

@@ -1,4 +1,4 @@
-//! The zones of a PowerDNS server, from its HTTP API.
+//! Reads the zones of a PowerDNS server through its HTTP API.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -20,7 +20,7 @@ use crate::commands::{backup::secret_file, fetch};
 use crate::failure::fail;
 
 const MAX_RESPONSE_BYTES: usize = 4 * MAX_IMPORT_BYTES;
-/// Kinds of metadata that describe what FlashDNS does by itself.
+/// Metadata kinds for behaviour that FlashDNS provides automatically. They are not reported as omitted.
 const AUTOMATIC: [&str; 8] = [
     "SOA-EDIT",
     "SOA-EDIT-API",
@@ -95,7 +95,7 @@ struct TsigKey {
 }
 
 pub(super) struct PowerDns {
-    /// The ID of each zone.
+    /// PowerDNS's zone ID, by zone name.
     pub(super) zones: BTreeMap<DnsName, String>,
     settings: Vec<Setting>,
     http: reqwest::Client,
@@ -103,6 +103,7 @@ pub(super) struct PowerDns {
     api_key: String,
 }
 
+/// Normalizes a server address to `IP:PORT`. The default port is 53.
 fn server(text: &str) -> Result<String> {
     let with_port = text
         .parse::<SocketAddr>()
@@ -123,7 +124,7 @@ impl PowerDns {
         let mut server = Self {
             zones: BTreeMap::new(),
             settings: Vec::new(),
-            // A redirect would take the API key to another host.
+            // Do not follow redirects, which could send the API key to another host.
             http: fetch::client_builder().redirect(Policy::none()).build()?,
             url: url
                 .join(&format!("{prefix}/api/v1/servers/localhost/"))
@@ -179,6 +180,7 @@ impl PowerDns {
             .with_context(|| format!("the response for `{path}` is not that of PowerDNS's API"))
     }
 
+    /// Returns the values of a server setting, split at commas and whitespace.
     fn setting(&self, name: &str) -> Vec<String> {
         let values = self
             .settings
@@ -191,14 +193,14 @@ impl PowerDns {
             .collect()
     }
 
-    /// A switch without a value is on.
+    /// Returns whether a boolean setting is enabled. A setting without a value counts as enabled.
     fn is_on(&self, name: &str) -> bool {
         self.settings
             .iter()
             .any(|setting| setting.name == name && !["no", "off"].contains(&setting.value.as_str()))
     }
 
-    /// `None`: the zone is skipped, and `notes` says why.
+    /// Reads one zone. Returns `None` if the zone is skipped, and adds the reason to `notes`.
     pub(super) async fn zone(&self, name: &DnsName, notes: &mut Vec<String>) -> Result<Option<Zone>> {
         let path = format!(
             "zones/{}",
@@ -300,6 +302,7 @@ impl PowerDns {
         Ok(keys)
     }
 
+    /// Converts the zone's metadata and the server's settings to transfer, notify and update options.
     fn options(
         &self,
         mut metadata: Metadata,
@@ -316,11 +319,12 @@ impl PowerDns {
         };
         let mut sources = take("ALLOW-AXFR-FROM", "allow-axfr-ips");
         let mut transfer_keys = keys(take("TSIG-ALLOW-AXFR", ""))?;
-        // PowerDNS's default, which is about its own host.
+        // Drop PowerDNS's default entries, which refer to its own host.
         sources.retain(|source| !["127.0.0.0/8", "::1"].contains(&source.as_str()));
         if self.is_on("disable-axfr") {
             (sources, transfer_keys) = Default::default();
         }
+        // Omitting only a negated entry would widen access, so a list that contains one is omitted entirely.
         let has_negation = sources.iter().any(|source| source.starts_with('!'));
         let (kept, lost): (Vec<_>, Vec<_>) = sources
             .into_iter()
@@ -362,6 +366,7 @@ impl PowerDns {
     }
 }
 
+/// Renders the enabled records of `rrsets` as a zone file.
 fn zone_file(rrsets: &[RrSet], notes: &mut Vec<String>) -> Result<ImportZone> {
     let mut import = ImportZone::default();
     let mut disabled = 0;
@@ -375,7 +380,8 @@ fn zone_file(rrsets: &[RrSet], notes: &mut Vec<String>) -> Result<ImportZone> {
         comments += set.comments.len();
         disabled += set.records.iter().filter(|record| record.disabled).count();
         for record in set.records.iter().filter(|record| !record.disabled) {
-            // Written again from its parsed form, so that no name or data is read as zone file syntax.
+            // Parse and reformat each record, so that its name or data cannot be interpreted as zone file
+            // syntax.
             let line = || -> Result<_> {
                 let rtype = flashdns_core::text::parse_type(&set.r#type)?;
                 let data = flashdns_core::text::show_rdata(

@@ -20,21 +20,24 @@ use crate::commands::Env;
 use crate::commands::dns::{import::location, key};
 use crate::output::note;
 
-/// An import can outlast an access token.
+/// How often the client is recreated, because an import can take longer than an access token is valid.
 const RENEW_CLIENT: Duration = Duration::from_secs(15);
 
+/// The FlashDNS side of an import.
 pub(super) struct Target<'a> {
     env: &'a Env,
     args: &'a ImportServerArgs,
     client: DnsClient,
     renewed: Instant,
     project: Name,
-    /// The public zones from before the import.
+    /// The zones that existed before the import, by name. Of two zones with the same name, this holds the
+    /// public one.
     existing: BTreeMap<String, ZoneDetails>,
     handled_keys: BTreeSet<String>,
 }
 
-/// Whether a zone has the options. An empty list may be left out of its details.
+/// Returns whether `zone` already has every value in `options`. The server may omit an empty list from a
+/// zone's details.
 fn has_options(zone: &ZoneDetails, options: &ZoneUpdate) -> bool {
     let zone = json!(zone);
     let options = json!(options);
@@ -46,7 +49,8 @@ fn has_options(zone: &ZoneDetails, options: &ZoneUpdate) -> bool {
     })
 }
 
-/// Whether a zone has the old server's KSKs, which the DS refers to. Each server rolls its own ZSKs.
+/// Returns whether a zone has the old server's denial mode and KSKs, which the parent's DS records refer to.
+/// ZSKs are not compared, because each server rolls its own.
 fn signs_alike(status: &DnssecStatus, keys: &[ImportedKey], denial: &Denial) -> bool {
     let compact = |text: &str| String::from_iter(text.split_whitespace());
     let signing = keys
@@ -67,7 +71,8 @@ impl<'a> Target<'a> {
     pub(super) async fn open(env: &'a Env, args: &'a ImportServerArgs) -> Result<Self> {
         let client = env.context.flashdns().await?;
         let mut zones = client.list_zone_details().await?;
-        // Of two zones with one name, requests reach the public one.
+        // If two zones have the same name, requests for that name address the public one. Sort it last, so
+        // that the map keeps it.
         zones.sort_by_key(|zone| zone.id == zone.name);
         Ok(Self {
             existing: zones.into_iter().map(|zone| (zone.name.clone(), zone)).collect(),
@@ -121,6 +126,11 @@ impl<'a> Target<'a> {
         Ok(existing.map_or(Outcome::Created, |_| Outcome::Replaced))
     }
 
+    /// Returns what differs between `existing` and `zone`, or `None` if they match. Fails if `existing` is a
+    /// kind of zone that the import must not replace.
+    ///
+    /// For a secondary zone, this also copies the primaries and key into `zone.options`, so that they are
+    /// compared and later updated.
     async fn difference(&self, existing: &ZoneDetails, zone: &mut Zone) -> Result<Option<&'static str>> {
         match &mut zone.contents {
             Contents::Secondary(new) => {
@@ -178,7 +188,7 @@ impl<'a> Target<'a> {
                 key.name
             ));
         } else {
-            // This succeeds again for the same key of the same owner.
+            // Creating a key is idempotent if the key and its owner are the same.
             key::create(self.env, &self.client, key).await?;
             note(format!("imported the TSIG key `{}`", key.name));
         }
@@ -201,7 +211,8 @@ impl<'a> Target<'a> {
         Ok(())
     }
 
-    /// Signs the zone before secondaries can transfer it.
+    /// Applies the zone's DNSSEC keys, serial and options. The options come last, so that secondaries cannot
+    /// transfer the zone before it is signed.
     async fn configure(&self, name: &str, zone: &Zone) -> Result<()> {
         if let Contents::Primary {
             signing: Some((keys, denial)),
@@ -218,7 +229,10 @@ impl<'a> Target<'a> {
         Ok(())
     }
 
-    /// A signer raises its serial without a change of records, and secondaries follow only a higher one.
+    /// Raises the zone's serial above the one that the old server served.
+    ///
+    /// A server that signs a zone raises the served serial without changing the zone's records, and
+    /// secondaries only transfer a zone with a higher serial.
     async fn raise_serial(&self, name: &str, contents: &Contents) -> Result<()> {
         if let Contents::Primary {
             served_serial: Some(served),
