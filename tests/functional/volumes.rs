@@ -1,5 +1,6 @@
-//! A volume goes from a real guest to another, grows while it is used, and is deleted; agent and server end themselves
-//! on the way. What cannot be is refused and says why.
+//! Moves a volume from one real guest to another, resizes it while it is attached, and deletes it. Fail
+//! points crash the agent and the server during these operations. Invalid requests must be rejected with a
+//! clear error.
 
 use std::fs;
 use std::path::PathBuf;
@@ -11,7 +12,8 @@ use hearth_tests::{Platform, leaks, repeat, wait};
 const AGENT: &str = "agent-node01";
 const SERVER: &str = "plasmavmc";
 
-/// A process looks for its directory of fail points when it starts, so this precedes `hearth up`.
+/// Creates the fail point directories. Must be called before `hearth up`, because a process checks for its
+/// directory only at startup.
 pub(super) fn enable_fail_points(platform: &Platform) -> Result<()> {
     for service in [AGENT, SERVER] {
         fs::create_dir_all(platform.data().join(service).join("fail-points"))?;
@@ -51,7 +53,8 @@ pub(super) fn no_files_are_left(platform: &Platform) -> Result<()> {
     Ok(())
 }
 
-/// Runs a command under a key until it succeeds, while processes end themselves at these points.
+/// Retries `command` with one idempotency key until it succeeds, with the given `(service, fail point)` pairs
+/// armed. Fails if a fail point was never reached.
 pub(super) fn through_crashes(platform: &Platform, command: &str, points: &[(&str, &str)]) -> Result<()> {
     let files: Vec<PathBuf> = points
         .iter()
@@ -66,7 +69,7 @@ pub(super) fn through_crashes(platform: &Platform, command: &str, points: &[(&st
     for file in &files {
         ensure!(!file.exists(), "not reached: {}", file.display());
     }
-    // The very same command once more is the very same request.
+    // Repeating the command with the same key replays the request, so it must succeed.
     platform.hearth(&command).ok().map(drop)
 }
 
@@ -92,7 +95,7 @@ fn refusals(platform: &Platform) -> Result<()> {
     Ok(())
 }
 
-/// The guest's name of the volume's disk.
+/// Waits until the guest sees the volume, and returns its block device name.
 fn disk(platform: &Platform, console: &mut Console) -> Result<String> {
     let volume = platform.json("volume show data")?;
     let serial = volume["serial"].as_str().context("no serial")?.to_owned();
@@ -132,7 +135,7 @@ fn first_guest(platform: &Platform) -> Result<()> {
         "volume resize data 24MiB --wait",
         &[(AGENT, "agent.volume.grown.live")],
     )?;
-    // The console has ended with the agent that it came through.
+    // The agent's crash closed the console connection, so open a new one.
     let mut console = Console::open(platform.hearth("vm console a"))?;
     console.log_in("a")?;
     let size = console.run(&format!("cat /sys/block/{name}/size"))?;

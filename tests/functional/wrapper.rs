@@ -1,4 +1,4 @@
-//! `./hearth` and the image builder on hosts other than a root shell on Debian 12.
+//! Tests `./hearth` and the image builder in environments other than a root shell on Debian 12.
 //!
 //! Covers: packaging/
 
@@ -80,7 +80,8 @@ fn the_tiny_image_builds_with_the_package_lists_of_debian_13() -> Result<()> {
     built.limit_s(900).ok()?.says(&["kernel 6.1."]).map(drop)
 }
 
-/// A `PATH` directory with this host's programs, except those whose names begin with one of `hidden`.
+/// Fills `directory` with links to this host's programs for use as `PATH`, omitting names that start with a
+/// prefix in `hidden`.
 fn path_without(directory: &Path, hidden: &[&str]) -> Result<()> {
     fs::create_dir_all(directory)?;
     for entry in fs::read_dir("/usr/bin")?
@@ -106,7 +107,7 @@ fn an_rpm_host_is_told_its_packages_before_anything_is_compiled() -> Result<()> 
     let bin = temporary.path().join("bin");
     path_without(&bin, &["apt", "dpkg", "dnf", "cargo", "setpriv", "swtpm"])?;
     script(&bin.join("dnf"), "exit 1")?;
-    // BusyBox's exists, but lacks an option.
+    // Imitates BusyBox, whose `setpriv` exists but lacks a required option.
     script(&bin.join("setpriv"), "exit 1")?;
     script(
         &bin.join("cargo"),

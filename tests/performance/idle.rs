@@ -1,4 +1,4 @@
-//! What the idle platform costs.
+//! Measures the wake-ups, CPU time and memory of an idle cluster against a budget.
 //!
 //! Covers: hearth-allocator, hearth-service, flaredb-metrics, plasmavmc-store::idle
 
@@ -12,14 +12,15 @@ use hearth_tests::{Platform, root};
 
 /// Services count as busy for this long after their last request.
 const SETTLE: Duration = Duration::from_secs(10);
-/// The period of the slowest frequent work: sweeps and the metrics collector.
+/// Covers one period of the slowest recurring work: sweeps and the metrics collector.
 const WATCHED: Duration = Duration::from_secs(30);
 
-/// What an idle cloud with all services and no guest may use (docs/benchmarks.md).
+/// Resource limits for an idle cluster with all services and no guests (docs/benchmarks.md).
 struct Budget {
-    /// Counts only the times that a thread went to sleep. How often it is preempted depends on the host's load.
+    /// Counts only voluntary context switches, because preemptions depend on the host's load.
     wakeups_per_s: f64,
-    /// Of `release` programs. All processes are one program, whose pages count once (`Pss`).
+    /// Applies only to release builds. All processes run the same executable, whose shared pages count once
+    /// (`Pss`).
     memory_mib: u64,
 }
 
@@ -95,28 +96,29 @@ fn check(nodes: u32, budget: &Budget) -> Result<()> {
     })
 }
 
-/// Unoptimised code is several times as large, and nothing is promised of it.
+/// Returns whether the test runs release builds. Unoptimised builds are several times larger and have no
+/// memory budget.
 fn runs_release_programs() -> bool {
     let directory = |name| std::env::var_os(name).map(|path| root().join(path));
     let release = directory("HEARTH_RELEASE_PROGRAMS");
     release.is_some() && release == directory("HEARTH_TEST_PROGRAMS")
 }
 
-/// One process of the platform.
+/// A sample of one platform process's resource counters.
 struct Process {
     role: String,
-    /// Its memory, what it shares by its share.
+    /// Proportional set size: shared pages are divided among the processes that map them.
     pss_kib: u64,
     /// Voluntary context switches by thread.
     sleeps: BTreeMap<PathBuf, u64>,
-    /// CPU time, in the kernel's hundredths of a second.
+    /// User and system CPU time, in hundredths of a second.
     ticks: u64,
 }
 
 fn of_all(platform: &Platform) -> Result<BTreeMap<u32, Process>> {
     let mut all = BTreeMap::new();
     for (pid, line) in platform.sandbox().processes() {
-        // The agent's short-lived helpers, such as `nft`, come and go.
+        // Skip the agent's short-lived helpers, such as `nft`.
         if !line
             .split_whitespace()
             .next()
@@ -155,7 +157,7 @@ fn sleeps(pid: u32) -> Result<BTreeMap<PathBuf, u64>> {
     let mut threads = BTreeMap::new();
     for thread in fs::read_dir(format!("/proc/{pid}/task"))? {
         let thread = thread?.path();
-        // It may just have ended.
+        // The thread may have just exited.
         let Ok(status) = fs::read_to_string(thread.join("status")) else {
             continue;
         };

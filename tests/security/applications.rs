@@ -1,4 +1,4 @@
-//! OAuth clients and applications' permissions on the command line. Needs the user `olga`.
+//! Tests the CLI commands for OAuth clients and application permissions. Requires the user `olga`.
 
 use anyhow::{Result, ensure};
 use hearth_tests::Platform;

@@ -1,11 +1,11 @@
-//! `hearth db get`, `put`, `scan`, `delete` and `import`: as the operator, who talks to the stores, and as a tenant, who has only
-//! a token.
+//! Tests `hearth db get`, `put`, `scan`, `delete` and `import`, both as the cluster operator, who connects to
+//! the stores directly, and as a tenant, who has only a token.
 
 use anyhow::{Result, ensure};
 use hearth_tests::{Cmd, Platform, wait};
 use serde_json::json;
 
-/// Olga is an operator in the project of the database `shop`.
+/// Requires that the user `olga` has the operator role in the project of the database `shop`.
 pub(super) fn with_the_cli(platform: &Platform) -> Result<()> {
     let operator = |words: &str| platform.hearth(words);
     let tenant = |words: &str| {
@@ -22,7 +22,7 @@ pub(super) fn with_the_cli(platform: &Platform) -> Result<()> {
     operator("db put iam k v")
         .refused()?
         .says(&["belongs to Hearth"])?;
-    // A key that a script left out must not become the deletion of the database.
+    // If a script omits the key, the command must not delete the whole database.
     operator("db delete shop --mode txn").refused()?;
     operator("db delete-key shop").refused()?;
     import(platform)?;

@@ -1,4 +1,5 @@
-//! Who reaches a database: through the gateway with a token, and at FlareDB's own ports with a certificate from Aegis.
+//! Tests access control for databases: through the gateway with a token, and on FlareDB's own ports with a
+//! certificate from Aegis.
 
 use std::collections::BTreeSet;
 
@@ -29,9 +30,10 @@ pub(crate) fn belong_to_their_project(platform: &Platform) -> Result<()> {
 }
 
 fn text(value: &Value) -> Result<&str> {
-    value.as_str().with_context(|| format!("{value} is no text"))
+    value.as_str().with_context(|| format!("{value} is not a string"))
 }
 
+/// Checks that another project's token cannot tell existing databases from missing ones.
 fn invisible(platform: &Platform, stranger: &str) -> Result<()> {
     let mut answers = BTreeSet::new();
     for name in ["shop", "nothing", "iam", "DEFAULT"] {
@@ -57,6 +59,7 @@ fn invisible(platform: &Platform, stranger: &str) -> Result<()> {
 }
 
 fn values(platform: &Platform, token: &str) -> Result<()> {
+    /// Precondition that the stored value is `1`. The ETag is the value's SHA-256.
     const IF_ONE: &str = "-HIf-Match:\"6b86b273ff34fce19d6b804eff5a3f5747ada4eaa22f1d49c01e52ddb7875b4b\"";
     let unless_one = &IF_ONE.replace("If-Match:", "If-None-Match:W/");
     let check = |(method, path, more, expected, part): (&str, &str, &[&str], u16, &str)| {
@@ -74,7 +77,7 @@ fn values(platform: &Platform, token: &str) -> Result<()> {
         ("GET", "/a%2F1", &[unless_one], 304, ""),
         ("PUT", "/a%2F1", &["-dnew", IF_ONE], 204, ""),
         ("GET", "/a%2F1", &[unless_one], 200, "new"),
-        // Transactional keys are a set of their own.
+        // Transactional keys are a separate key space.
         ("PUT", "/a%2F1?mode=txn", &["-d1", "-HIf-None-Match:*"], 204, ""),
         ("PUT", "/a%2F1?mode=txn", &["-d2", "-HIf-None-Match:*"], 412, ""),
         (
@@ -93,7 +96,7 @@ fn values(platform: &Platform, token: &str) -> Result<()> {
         ("GET", "?prefix=a/&limit=1", &[], 200, r#"["a/1"],"more":true"#),
         ("GET", "?prefix=a/&after=a/1", &[], 200, r#"["a/2"],"more":false"#),
         ("GET", "?page_token=612f31&prefix=a/", &[], 200, r#"["a/2"]"#),
-        // The retry is not applied: the value stays 1.
+        // The retry with the same idempotency key is not applied, so the value stays 1.
         ("PUT", "/a%2F2", &["-d2", "-HIdempotency-Key:once"], 204, ""),
         ("PUT", "/a%2F2", &["-d1"], 204, ""),
         ("PUT", "/a%2F2", &["-d2", "-HIdempotency-Key:once"], 204, ""),
@@ -104,7 +107,7 @@ fn values(platform: &Platform, token: &str) -> Result<()> {
         ("PUT", "/brief?ttl_s=1", &[], 204, ""),
     ];
     steps.iter().copied().try_for_each(check)?;
-    wait::until_ok("a value runs out", 10, || {
+    wait::until_ok("a value expires", 10, || {
         check(("GET", "/brief", &[], 404, "no such key"))
     })
 }
@@ -131,10 +134,13 @@ fn certificates(platform: &Platform) -> Result<()> {
         let (_, body) = https_with(platform, "GET", REGIONS, None, &shown)?;
         Ok(body.matches("start_key").count())
     };
-    ensure!(reached()? == 2, "it does not reach just its database's regions");
+    ensure!(
+        reached()? == 2,
+        "the certificate must see exactly its database's regions"
+    );
     ensure!(
         https_with(platform, "GET", VMS, None, &shown)?.0 == 401,
-        "it is somebody to PlasmaVMC"
+        "PlasmaVMC accepts a database certificate"
     );
     platform.hearth("db set shop --revoke-credentials").ok()?;
     ensure!(reached()? == 0, "a revoked certificate reaches regions");

@@ -1,5 +1,5 @@
-//! Real guests of two projects on one machine: strangers do not reach each other until a rule says so, and nobody speaks as
-//! somebody else.
+//! Tests network isolation between real guests of two projects on one machine. A guest cannot reach another
+//! project's guests unless a rule allows it, and cannot spoof another guest's address.
 //!
 //! Covers: plasmavmc-networks, plasmavmc-agent::net, plasmavmc-store::security, plasmavmc-store::port_claims,
 //! plasmavmc-hypervisor::sandbox
@@ -16,7 +16,7 @@ fn projects_are_apart_until_a_rule_says_otherwise() -> Result<()> {
         let clean = leaks::Traces::of(platform)?;
         platform.hearth("iam project create other").ok()?;
         let create = "--image tiny --cpus 1 --memory 96MiB";
-        // On different nodes, so that each agent has to know of the other's guests.
+        // Place the guests on different nodes, so that each agent must know about the other's guests.
         platform.hearth("group create apart --apart --strict").ok()?;
         for vm in ["ann", "bob"] {
             platform
@@ -36,9 +36,12 @@ fn projects_are_apart_until_a_rule_says_otherwise() -> Result<()> {
         platform.hearth("--project other vm start eve --wait").ok()?;
         let mut eve = Console::open(platform.hearth("--project other vm console eve"))?;
         eve.log_in("eve")?;
-        reaches(&mut ann, &bob, true).context("a neighbour")?;
-        ensure!(!echo(&mut eve, &bob)?, "a stranger is let in");
-        ensure!(dropped("ingress")? > 0, "a stranger's packets are not counted");
+        reaches(&mut ann, &bob, true).context("a guest of the same project")?;
+        ensure!(!echo(&mut eve, &bob)?, "another project's guest can connect");
+        ensure!(
+            dropped("ingress")? > 0,
+            "dropped packets from another project are not counted"
+        );
         rules_change_while_guests_run(platform, &mut eve, &bob)?;
         let ann_is = platform.address("ann")?;
         eve.run(&format!(
@@ -66,7 +69,7 @@ fn rules_change_while_guests_run(platform: &Platform, eve: &mut Console, bob: &s
         .hearth("security-group create open --ingress tcp:7 --from anyone")
         .ok()?;
     platform.hearth("vm secure bob open").ok()?;
-    reaches(eve, bob, true).context("a stranger who is allowed")?;
+    reaches(eve, bob, true).context("after allowing another project")?;
     platform
         .hearth("security-group delete open")
         .refused()?
@@ -74,7 +77,7 @@ fn rules_change_while_guests_run(platform: &Platform, eve: &mut Console, bob: &s
     platform
         .hearth("security-group revoke open --ingress tcp:7")
         .ok()?;
-    reaches(eve, bob, false).context("a stranger who is allowed no more")?;
+    reaches(eve, bob, false).context("after revoking the rule")?;
     platform
         .hearth("vm secure bob")
         .ok()?
@@ -82,20 +85,20 @@ fn rules_change_while_guests_run(platform: &Platform, eve: &mut Console, bob: &s
     platform.hearth("security-group delete open").ok().map(drop)
 }
 
-/// Whether the echo service of `address` answers this guest.
+/// Returns whether this guest gets a reply from the echo service at `address`.
 fn echo(guest: &mut Console, address: &str) -> Result<bool> {
     let said = guest.run(&format!("echo he''llo | nc -w 2 {address} 7"))?;
     Ok(said.contains("hello"))
 }
 
 fn reaches(guest: &mut Console, address: &str, wanted: bool) -> Result<()> {
-    wait::until_ok("the rules are known everywhere", 60, || {
+    wait::until_ok("all nodes have applied the rules", 60, || {
         ensure!(echo(guest, address)? == wanted, "not yet");
         Ok(())
     })
 }
 
-/// Packets that were dropped for this reason, of all guests.
+/// Returns the number of packets dropped for `reason`, summed over all guests.
 fn dropped(reason: &str) -> Result<u64> {
     let counters = Cmd::new("nft").words("-j list counters").ok()?.json()?;
     let counters = counters["nftables"].as_array().context("no list")?;

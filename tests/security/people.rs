@@ -1,4 +1,4 @@
-//! A user's life on the command line, from the import to the deletion, and the recovery of an administrator.
+//! Tests the user lifecycle through the CLI, from import to deletion, and the recovery of an administrator.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -40,7 +40,7 @@ fn move_in_and_out(platform: &Platform) -> Result<()> {
         directory.join("x-realm.json"),
         r#"{"realm": "x", "clients": [{"clientId": "My_App"}]}"#,
     )?;
-    // Enough for full transactions.
+    // Use enough users to fill whole import transactions.
     let users: Vec<_> = (0..101)
         .map(|n| serde_json::json!({"username": format!("moved-{n}"), "groups": ["/Dev/Test"]}))
         .collect();

@@ -1,4 +1,4 @@
-//! Who may do what, as the command line and plain HTTPS see it.
+//! Tests authorization by role and project, through the CLI and plain HTTPS.
 //!
 //! Covers: iam-app, iam-server, iam-authn, iam-authz, iam-client, flaredb-gateway, flaredb-server, flaredb-pd,
 //! kindling-server, plasmavmc-server::http, hearth::iam, hearth::rights, hearth::databases, hearth::db, hearth::audit
@@ -12,7 +12,7 @@ use hearth_tests::{Cmd, Need, Output, Platform, leaks, store, wait};
 pub(super) const VMS: &str = "https://127.0.0.1:8444/v1/projects/default/vms";
 const BODY: &str = r#"{"name":"sneaked","image":"tiny"}"#;
 const PASSWORD: &str = "a quiet harbour at noon\n";
-/// The shortest lifetime that Aegis can be told to give its tokens, in seconds.
+/// The shortest access token lifetime that Aegis can be configured with, in seconds.
 const LIFETIME_S: u64 = 10;
 
 #[test]
@@ -32,18 +32,20 @@ fn rights_are_those_of_the_role_and_the_project() -> Result<()> {
         super::databases::belong_to_their_project(platform).context("databases")?;
         disabled(platform).context("a disabled user")?;
         api_key(platform).context("an API key")?;
-        trail(platform).context("the audit trail")?;
-        // None of the refused requests left anything.
+        trail(platform).context("the audit log")?;
+        // The refused requests must have left nothing behind.
         traces.are_all(platform, 5)?;
         super::applications::client_settings(platform).context("an OAuth client")?;
         super::applications::permissions(platform).context("an application's permissions")?;
-        super::people::come_and_go(platform).context("a user's life")?;
-        // Last, because with such short tokens every command renews its token before each request.
+        super::people::come_and_go(platform).context("the user lifecycle")?;
+        // This runs last, because with such short lifetimes every command renews its token before each
+        // request.
         expired_token(platform).context("an expired token")
     })
 }
 
-/// `vera` views the project `default`; `olga` operates the project `other`.
+/// Creates and signs in `vera`, a viewer of the project `default`, and `olga`, an operator of the project
+/// `other`.
 fn people(platform: &Platform) -> Result<()> {
     platform.hearth("iam project create other").ok()?;
     for (name, role, on) in [
@@ -72,7 +74,7 @@ fn sign_in(platform: &Platform, name: &str) -> Result<()> {
         .map(drop)
 }
 
-/// The HTTP status and body of a request, with a token or without.
+/// Sends a request, optionally with a bearer token, and returns the HTTP status and body.
 pub(super) fn https(
     platform: &Platform,
     method: &str,
@@ -88,7 +90,7 @@ pub(super) fn https(
     )
 }
 
-/// The same with more arguments for curl.
+/// Like [`https`], with extra arguments for curl.
 pub(crate) fn https_with(
     platform: &Platform,
     method: &str,
@@ -96,7 +98,8 @@ pub(crate) fn https_with(
     token: Option<&str>,
     more: &[&str],
 ) -> Result<(u16, String)> {
-    // Over HTTP/2, Debian 12's curl loses the answer (error 92) when the server refuses a POST before its body came.
+    // Use HTTP/1.1. Over HTTP/2, Debian 12's curl loses the response (error 92) when the server rejects a
+    // POST before its body has arrived.
     let mut curl = Cmd::new("curl")
         .words("-sS --http1.1 --max-time 20 -w \\n%{http_code} -H content-type:application/json --cacert")
         .arg(platform.data().join("pki/ca.crt"))
@@ -111,6 +114,7 @@ pub(crate) fn https_with(
     Ok((status.parse()?, body.to_owned()))
 }
 
+/// Checks that a request fails with `status` and a well-formed JSON error, and returns the body.
 pub(super) fn refused(
     platform: &Platform,
     status: u16,
@@ -133,7 +137,7 @@ pub(super) fn refused(
     Ok(body)
 }
 
-/// The access token that somebody's command line works with, renewed if it was about to expire.
+/// Returns the access token of `user`'s CLI context, after renewing it if it was about to expire.
 fn token_of(platform: &Platform, who: &str) -> Result<String> {
     platform.hearth_as(who, "whoami").ok()?;
     let file = platform.sandbox().path().join(format!("{who}.toml"));
@@ -155,13 +159,13 @@ fn without_a_valid_token(platform: &Platform) -> Result<()> {
         refused(platform, 401, method, VMS, None)?;
         refused(platform, 401, method, VMS, Some("nonsense"))?;
     }
-    // One changed letter in the middle of the signature.
+    // Change one character in the middle of the signature.
     let (signed, signature) = token.rsplit_once('.').context("no signature")?;
     let (head, tail) = signature.split_at(signature.len() / 2);
     let other = if tail.starts_with('A') { "B" } else { "A" };
     let forged = format!("{signed}.{head}{other}{}", tail.get(1..).unwrap_or_default());
     refused(platform, 401, "GET", VMS, Some(&forged))?;
-    // Without a signature at all.
+    // Remove the signature entirely.
     refused(platform, 401, "GET", VMS, Some(&format!("{signed}.")))?;
     let nobody = platform.hearth_as("nobody", "vm list").refused()?;
     ensure!(nobody.code == Some(5), "{nobody}");
@@ -204,7 +208,7 @@ fn viewer(platform: &Platform) -> Result<()> {
             .hearth_as("vera", words)
             .stdin("a long enough password\n")
             .refused()?;
-        // Rights that are not even visible from a project may be hidden as well as refused.
+        // Resources outside the project may be reported as not found (4) instead of forbidden (6).
         let hidden = output.code == Some(4) && !words.starts_with("vm");
         ensure!(output.code == Some(6) || hidden, "{output}");
     }
@@ -236,7 +240,7 @@ fn operator_of_another_project(platform: &Platform) -> Result<()> {
     }
     let token = token_of(platform, "olga")?;
     let hidden = refused(platform, 404, "GET", &format!("{VMS}/web"), Some(&token))?;
-    // Nothing tells a project that one may not see from one that is not there.
+    // A project that the caller may not see must be indistinguishable from one that does not exist.
     let absent = refused(
         platform,
         404,
@@ -251,12 +255,12 @@ fn operator_of_another_project(platform: &Platform) -> Result<()> {
     };
     ensure!(
         essence(&hidden, "default")? == essence(&absent, "nowhere")?,
-        "they differ: {hidden} {absent}"
+        "the errors differ: {hidden} {absent}"
     );
     Ok(())
 }
 
-/// A disabled user is out at once, not when the token expires.
+/// Checks that a disabled user is rejected immediately, not only when the token expires.
 fn disabled(platform: &Platform) -> Result<()> {
     let token = token_of(platform, "vera")?;
     platform.hearth("iam user disable vera").ok()?;
@@ -267,11 +271,12 @@ fn disabled(platform: &Platform) -> Result<()> {
     })
 }
 
-/// A service that never asked Aegis takes the key, as far as it goes, and soon not any more.
+/// Checks that PlasmaVMC accepts an API key within the limits of its role, and rejects it soon after it is
+/// revoked.
 fn api_key(platform: &Platform) -> Result<()> {
     let made = platform.json("iam key create ci --days 1 --role viewer --on project/default")?;
     let secret = made["secret"].as_str().context("no secret")?;
-    wait::until_ok("the key opens PlasmaVMC", 5, || {
+    wait::until_ok("PlasmaVMC accepts the key", 5, || {
         let (status, body) = https(platform, "GET", VMS, Some(secret))?;
         ensure!(status == 200, "{status} {body}");
         Ok(())
@@ -292,7 +297,7 @@ fn api_key(platform: &Platform) -> Result<()> {
     })
 }
 
-/// All of the above is in the trail, which is whole.
+/// Checks that the audit log recorded the earlier steps, passes verification, and fails it after tampering.
 fn trail(platform: &Platform) -> Result<()> {
     let made = platform.json("iam audit --action iam.user.create --about vera --since 1h")?;
     ensure!(made.as_array().is_some_and(|list| list.len() == 1), "{made}");
@@ -301,7 +306,7 @@ fn trail(platform: &Platform) -> Result<()> {
     let file = platform.sandbox().path().join("trail");
     platform.hearth("audit export").arg(&file).ok()?;
     platform.hearth("audit verify").arg(&file).ok()?;
-    // One letter is another one.
+    // Change one letter in the exported log.
     fs::write(&file, fs::read_to_string(&file)?.replacen("vera", "vero", 1))?;
     let found = platform.hearth("audit verify").arg(&file).refused()?;
     ensure!(found.stderr.contains("failed verification"), "{found}");

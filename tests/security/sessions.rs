@@ -1,4 +1,5 @@
-//! A lost response to a token refresh does not sign the user out, and a stolen refresh token still ends the session.
+//! Tests that a lost response to a token refresh does not sign the user out, while reuse of a stolen refresh
+//! token still ends the session.
 //!
 //! Covers: iam-app, iam-server, iam-authn, hearth::session, hearth::context
 
@@ -21,7 +22,8 @@ fn a_lost_refresh_response_is_survived_and_theft_is_not() -> Result<()> {
         platform.up("--only identity")?;
         let file = platform.sandbox().path().join("root.toml");
         let saved = || fs::read_to_string(&file);
-        // A command with this context file, whose access token has expired.
+        // Builds a command that uses the given context file contents, with the access token marked as
+        // expired.
         let whoami = |context: &str| -> Result<Cmd> {
             let expiry = context.lines().find(|line| line.starts_with("expires_at"));
             fs::write(
@@ -31,7 +33,8 @@ fn a_lost_refresh_response_is_survived_and_theft_is_not() -> Result<()> {
             Ok(platform.hearth("whoami"))
         };
 
-        // The command is interrupted before it stores the new token, and Aegis restarts.
+        // Imitate a command that is interrupted before it stores the new token, followed by a restart of
+        // Aegis.
         let first = saved()?;
         whoami(&first)?.ok()?;
         platform.restart("aegis", Signal::SIGKILL)?;
@@ -42,9 +45,10 @@ fn a_lost_refresh_response_is_survived_and_theft_is_not() -> Result<()> {
         whoami(&saved()?.replace(AEGIS, &proxy))?
             .ok()
             .context("the CLI's own retry")?;
-        ensure!(lost.load(SeqCst), "the proxy has lost no response");
+        ensure!(lost.load(SeqCst), "the proxy did not drop a response");
 
-        // The first token's successor has been used, so whoever presents it now has a copy.
+        // The first token's successor has been used, so presenting the first token now indicates theft and
+        // revokes the session.
         for context in [first, saved()?] {
             whoami(&context)?.refused()?.says(&["revoked", "hearth login"])?;
         }
@@ -58,7 +62,8 @@ fn stored_sessions() -> Result<String> {
     Ok(get.ok()?.stdout)
 }
 
-/// A proxy to Aegis that drops the first response after a session has changed. Returns its address, and whether it has.
+/// Starts a proxy to Aegis that drops the first response after a stored session has changed. Returns its
+/// address and a flag that is set once it has dropped that response.
 fn lossy_proxy() -> Result<(String, Arc<AtomicBool>)> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let before = stored_sessions()?;

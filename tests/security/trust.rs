@@ -1,5 +1,9 @@
-//! A guest proves who it is; the certificate authority is replaced while people work; a backup from before brings nothing back; and
-//! without Aegis guests run and names are answered.
+//! Tests the cluster's trust model:
+//!
+//! - The certificate authority can be replaced while clients keep working.
+//! - Restoring an older backup does not revive retired or revoked credentials.
+//! - A guest can prove its identity and act as a service account.
+//! - Guests keep running and DNS keeps responding while Aegis is down.
 //!
 //! Covers: iam-app, iam-server, iam-authn, iam-client, hearth-seal, plasmavmc-agent::metadata, plasmavmc-vms::identity,
 //! hearth::trust
@@ -36,7 +40,8 @@ fn what_was_retired_stays_so() -> Result<()> {
         let by_stolen = |url: &str| curl(platform, url).arg("--cert").arg(&stolen);
         by_stolen(IMAGES).ok()?;
         wait::until_ok("the key works", 30, || by_key().ok().map(drop))?;
-        // `idle` runs during the replacement and the backup, so that Linux boots only once, after the restore.
+        // The light guest `idle` runs during the CA replacement and the backup. `web` stays stopped, so that
+        // Linux boots only once, after the restore.
         platform.import_light_image()?;
         platform
             .hearth("vm create idle --image light --memory 96MiB --wait")
@@ -57,7 +62,8 @@ fn what_was_retired_stays_so() -> Result<()> {
             wait::until_ok("the old certificate is refused", 90, || {
                 by_stolen(IMAGES).refused().map(drop)
             })?;
-            // The connections that were made with old certificates end.
+            // Keep the load running until the connections that were opened with old certificates have been
+            // closed.
             thread::sleep(Duration::from_secs(12));
             Ok(())
         })?;
@@ -132,7 +138,8 @@ fn guest_acts_as_an_account(platform: &Platform) -> Result<()> {
         .map(drop)
 }
 
-/// Reads and writes at every service meanwhile, none of which may fail.
+/// Runs `change` while another thread sends read and write requests to every service. None of the requests
+/// may fail.
 fn while_people_work(platform: &Platform, change: impl FnOnce() -> Result<()>) -> Result<()> {
     let enough = AtomicBool::new(false);
     let work = || {
@@ -169,7 +176,7 @@ fn without_aegis(platform: &Platform) -> Result<()> {
         answers_echo(address, 120)?;
         ensure!(
             dig("web.default.hearth.internal A")? == [address.to_string()],
-            "its name is lost"
+            "the guest's name no longer resolves"
         );
         Ok(())
     };
@@ -178,7 +185,8 @@ fn without_aegis(platform: &Platform) -> Result<()> {
     send(platform.pid("aegis")?, Signal::SIGKILL);
     platform.hearth("iam project create late").refused()?;
     goes_on()?;
-    // Nobody can take a right away now, so the others go on deciding: until they cannot prove that any more.
+    // While Aegis is down, no permission can be revoked, so the other services keep authorizing requests.
+    // Once Chainfire is down too, they cannot confirm that their policy is current and must refuse.
     platform.hearth("quota set --volumes 8").ok()?;
     for member in 1..=nodes() {
         send(platform.pid(&format!("chainfire-{member}"))?, Signal::SIGKILL);

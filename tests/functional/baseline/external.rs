@@ -1,5 +1,5 @@
-//! What needs servers or firmware outside the cluster: an LDAP directory, an identity provider, a bridged VM, an HA VM in Ceph,
-//! and a VM with UEFI and a TPM.
+//! Upgrade fixtures that depend on servers or firmware outside the cluster: an LDAP directory, an identity
+//! provider, a bridged VM, an HA VM on Ceph, and a VM with UEFI and a TPM.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,24 +10,25 @@ use hearth_tests::machines::{Machine, Machines};
 use hearth_tests::{Cmd, Output, is_running, root, send, wait};
 use nix::sys::signal::Signal;
 
-/// The test's own address on the machines' link.
+/// Address of the test process on the machines' network.
 const HOST: &str = "10.90.0.254";
 const BRIDGED: [u8; 4] = [10, 90, 0, 120];
 const BOOT_LIMIT_S: u64 = 600;
 const BOOTED: &str = "hearth-installer: booted from disk";
-/// Counts on the root disk until `/tmp/stop` exists. Each number is synced before the next.
+/// Guest script that appends increasing numbers to a file on the root disk until `/tmp/stop` exists. Each
+/// number is synced before the next is written.
 const COUNT: &str = "(n=0; until [ -e /tmp/stop ]; do n=$((n + 1)); echo $n >>/data/count && sync /data/count || touch /tmp/failed; sleep 1; done; \
     touch /tmp/stopped) </dev/null >/dev/null 2>&1 &";
 
 pub(super) struct External<'a> {
     machines: &'a Machines,
     directory: PathBuf,
-    /// The QEMU processes that the release started.
+    /// PIDs of the QEMU processes that the baseline release started.
     guests: Vec<u32>,
 }
 
 impl<'a> External<'a> {
-    /// Starts the servers, and prepares the cluster's three machines for them.
+    /// Starts the external servers and configures the cluster's three machines to use them.
     pub(super) fn start(machines: &'a Machines) -> Result<Self> {
         let external = Self {
             machines,
@@ -47,7 +48,7 @@ impl<'a> External<'a> {
         Ok(external)
     }
 
-    /// Leaves the HA guest writing.
+    /// Creates the fixtures and starts the counter in the HA guest, which keeps writing after this returns.
     pub(super) fn create(&mut self, installer: &Path) -> Result<()> {
         let on = self.machines.get(1)?;
         let create = self.with_script(on.shell(&call("create")));
@@ -65,7 +66,7 @@ impl<'a> External<'a> {
         self.check(on)
     }
 
-    /// The guests have run through the upgrade, and no write has failed.
+    /// Stops the counter, and checks that no guest restarted and no write failed during the upgrade.
     pub(super) fn check_undisturbed(&self) -> Result<()> {
         let on = self.machines.get(1)?;
         ensure!(
@@ -79,7 +80,8 @@ impl<'a> External<'a> {
         self.check(on)
     }
 
-    /// Migrates the release's guests, makes the HA VM fail over, and restarts the UEFI VM from its stored state.
+    /// Migrates the guests that the baseline started, fails over the HA VM, and restarts the UEFI VM from its
+    /// stored state.
     pub(super) fn move_guests(&self) -> Result<()> {
         let on = self.machines.get(1)?;
         let counted = in_ha_guest(on, "cat /data/count")?.stdout;
@@ -95,19 +97,20 @@ impl<'a> External<'a> {
         );
         on.done("vm stop pc --force --wait")?;
         on.done("vm start pc --wait")?;
-        // The console's history on its new node has no earlier boot.
+        // The console history on the VM's new node holds no earlier boot, so this matches only the restart.
         Console::open(on.hearth("vm console pc"))?.expect(BOOTED, BOOT_LIMIT_S)?;
         self.check(on)?;
         on.done("vm delete pc --wait").map(drop)
     }
 
-    /// Needs this build's CLI. The other two guests have survived the soak's power cut and reboot.
+    /// Checks that the bridged and HA guests survived the soak's power cut and reboot, then deletes the
+    /// fixtures. Requires this build's CLI.
     pub(super) fn delete(&self) -> Result<()> {
         let on = self.machines.get(1)?;
         wait_for_agent(on)?;
         check_tiny_guests(on)?;
         self.run(on, "delete")?;
-        // The release moved each address to a bridge.
+        // The baseline release moved each machine's address to a bridge. It must return to the uplink.
         (1..=3).try_for_each(|number| {
             let machine = self.machines.get(number)?;
             wait::until_ok("the uplink has its address again", 60, || {
@@ -129,7 +132,8 @@ impl<'a> External<'a> {
         Ok(())
     }
 
-    /// Suspends the agents of the HA VM's node, which leaves the soak's guests there running.
+    /// Triggers a failover by suspending the agent and the guard on the HA VM's node. Unlike a power cut,
+    /// this leaves the soak's guests on that node running.
     fn fail_over(&self) -> Result<()> {
         let node = self.field("ha", "node")?;
         let old = self.qemu("ha")?;
@@ -144,7 +148,7 @@ impl<'a> External<'a> {
         agents.iter().for_each(|pid| send(*pid, Signal::SIGCONT));
         moved?;
         wait::until_ok("the node has fenced its guest and is back", 120, || {
-            ensure!(!is_running(old), "the old guest runs");
+            ensure!(!is_running(old), "the old guest is still running");
             self.machines.get(1)?.done("status").map(drop)
         })
     }
@@ -165,9 +169,10 @@ impl<'a> External<'a> {
         let id = self.field(vm, "id")?;
         let mut processes = self.machines.processes().into_iter();
         let found = processes.find(|(_, line)| line.contains("qemu-system") && line.contains(&id));
-        Ok(found.with_context(|| format!("`{vm}` does not run"))?.0)
+        Ok(found.with_context(|| format!("`{vm}` is not running"))?.0)
     }
 
+    /// Runs a function of `external.sh` on a machine.
     fn run(&self, on: &Machine, function: &str) -> Result<Output> {
         self.with_script(on.shell(&call(function))).ok()
     }
@@ -180,6 +185,7 @@ impl<'a> External<'a> {
     }
 }
 
+/// Returns shell code that sources the script in `$0` and calls `function`.
 fn call(function: &str) -> String {
     format!(r#". "$0"; {function}"#)
 }
@@ -188,6 +194,7 @@ fn in_ha_guest(on: &Machine, script: &str) -> Result<Output> {
     on.hearth("vm exec ha -- sh -ec").arg(script).ok()
 }
 
+/// Checks that the bridged guest answers pings and that the HA guest's counter file has no gaps.
 fn check_tiny_guests(on: &Machine) -> Result<()> {
     answers_echo(BRIDGED.into(), BOOT_LIMIT_S)?;
     in_ha_guest(

@@ -1,4 +1,5 @@
-//! Every release's configuration files are accepted, its clusters can be upgraded, and its CLI works afterwards.
+//! Compatibility with earlier releases (baselines): their configuration files are accepted, their clusters
+//! can be upgraded, and their CLIs still work afterwards.
 //!
 //! Covers: hearth-node, kindling-server::release, hearthd::supervise, hearthd::data_format, hearth::upgrade
 
@@ -13,7 +14,8 @@ use hearth_tests::guest::Console;
 use hearth_tests::machines::{Machine, Machines};
 use hearth_tests::{Cmd, Need, program, store, tiny_image, wait};
 
-/// Names the directory that has each release's `hearth` and `hearthd` in a subdirectory.
+/// Environment variable that names a directory with one subdirectory per release, each holding that release's
+/// `hearth` and `hearthd`.
 const BASELINE: &str = "HEARTH_BASELINE_PROGRAMS";
 const ZONE: &str = "default.hearth.internal";
 
@@ -44,7 +46,7 @@ fn a_stopped_cluster_of_2da93797_upgrades_and_serves_its_cli() -> Result<()> {
     with_cluster_of("2da93797", upgrade_stopped)
 }
 
-/// The directory of a release's programs, or `None` if the test is skipped.
+/// Returns the directory of a release's programs, or `None` if the test must be skipped.
 fn programs_of(release: &str) -> Option<PathBuf> {
     if test_env::requires_full("the upgrade from the baseline release") {
         return None;
@@ -56,7 +58,8 @@ fn programs_of(release: &str) -> Option<PathBuf> {
     Some(Path::new(&directory).join(release))
 }
 
-/// Runs `upgrade` on three machines of a release, which have stored something in every service. It gets an API key.
+/// Forms a three-machine cluster of `release`, writes data to every service, and calls `upgrade` with the
+/// cluster and an API key.
 fn with_cluster_of(release: &str, upgrade: fn(&Cluster<'_>, &str) -> Result<()>) -> Result<()> {
     let Some(programs) = programs_of(release) else {
         return Ok(());
@@ -100,7 +103,7 @@ fn upgrade_live(cluster: &Cluster<'_>, key: &str) -> Result<()> {
 
     let upgrade = cluster.old(first, "cluster upgrade").arg(program("hearthd")?);
     upgrade.limit_s(1200).ok()?;
-    // The baseline's supervisors still run. The status includes the roles that this build adds.
+    // The supervisors still run the baseline release. The status must include the roles that this build adds.
     for number in 1..=3 {
         wait::until_ok("every process of this build is ready", 120, || {
             machines.get(number)?.hearth("status --local").ok().map(drop)
@@ -169,6 +172,7 @@ fn upgrade_stopped(cluster: &Cluster<'_>, key: &str) -> Result<()> {
     first.done("cluster upgrade --finalize").map(drop)
 }
 
+/// A cluster that was formed with the programs of a baseline release.
 struct Cluster<'a> {
     machines: &'a Machines,
     programs: PathBuf,
@@ -176,7 +180,7 @@ struct Cluster<'a> {
 }
 
 impl Cluster<'_> {
-    /// The baseline's `hearth` on a machine.
+    /// Builds a command that runs the baseline's `hearth` on `machine`.
     fn old(&self, machine: &Machine, words: &str) -> Cmd {
         machine
             .run(self.programs.join("hearth"))
@@ -209,7 +213,7 @@ impl Cluster<'_> {
         })
     }
 
-    /// Stores something called `name` in every service, through the baseline's CLI.
+    /// Creates a resource called `name` in every service, using the baseline's CLI.
     fn write(&self, name: &str, key: &str) -> Result<()> {
         let first = self.machines.get(1)?;
         first
@@ -225,7 +229,7 @@ impl Cluster<'_> {
         self.old(first, &format!("dns import {ZONE}")).arg(file).ok()?;
         self.old(first, &format!("db create {name} --project default"))
             .ok()?;
-        wait::until_ok("the database takes a key", 120, || {
+        wait::until_ok("the database accepts a write", 120, || {
             database(first, name, key)
                 .words(&format!("-X PUT -d value-{name}"))
                 .ok()
@@ -233,7 +237,7 @@ impl Cluster<'_> {
         })
     }
 
-    /// Every machine has what was written.
+    /// Checks that every machine serves the data that `write` stored under each of `names`.
     fn check_data(&self, names: &[&str], key: &str) -> Result<()> {
         let first = self.machines.get(1)?;
         for name in names {
@@ -259,7 +263,7 @@ impl Cluster<'_> {
         first.done("audit verify").map(drop)
     }
 
-    /// Every machine has what was written, and the guest still runs.
+    /// Checks the stored data, and that the guest is still running without a restart.
     fn check(&self, names: &[&str], key: &str, guest: u32) -> Result<()> {
         self.check_data(names, key)?;
         let first = self.machines.get(1)?;
@@ -272,7 +276,7 @@ impl Cluster<'_> {
         })
     }
 
-    /// The QEMU process of `web`.
+    /// Returns the PID of the QEMU process of the VM `web`.
     fn guest(&self) -> Result<u32> {
         let vm = self
             .old(self.machines.get(1)?, "-o json vm show web")
@@ -281,11 +285,11 @@ impl Cluster<'_> {
         let id = vm["id"].as_str().context("no id")?;
         let mut processes = self.machines.processes().into_iter();
         let found = processes.find(|(_, line)| line.contains("qemu-system") && line.contains(id));
-        Ok(found.context("the guest does not run")?.0)
+        Ok(found.context("the guest is not running")?.0)
     }
 }
 
-/// Every server of every machine runs a copy of this program.
+/// Checks that every server process on every machine runs a copy of `hearthd`, by comparing executable sizes.
 fn all_run(machines: &Machines, hearthd: &Path) -> Result<()> {
     let size = fs::metadata(hearthd)?.len();
     let mut servers = machines.processes();
@@ -300,7 +304,7 @@ fn all_run(machines: &Machines, hearthd: &Path) -> Result<()> {
     Ok(())
 }
 
-/// A request for the key `k` of a database, at a machine's own gateway.
+/// Builds a `curl` request for the key `k` of a database, sent to the machine's local gateway.
 fn database(machine: &Machine, name: &str, key: &str) -> Cmd {
     machine
         .run("curl")

@@ -1,4 +1,5 @@
-//! A cluster of the previous release with one of everything is upgraded while its guests write, and then goes through the soak.
+//! Upgrades a cluster of the previous release that has a resource of every kind while its guests are writing,
+//! then runs the soak test on it.
 //!
 //! Covers: kindling-server::release, feature-tables, plasmavmc-store, plasmavmc-vms, plasmavmc-hub, plasmavmc-agent,
 //! plasmavmc-guard, plasmavmc-backups, plasmavmc-client, iam-app, flashdns-nameserver, flaredb-pd
@@ -32,7 +33,7 @@ fn a_cluster_of_the_previous_release_is_upgraded_in_use_and_passes_the_soak() ->
         let mut inventory = Inventory::create(first, "node01")?;
         resources(first, "publish")?;
         probe(machines)?;
-        // The release takes the cluster backup, and this build restores it.
+        // The previous release takes the cluster backup that this build restores at the end.
         soak.run("drill 1")?;
         let backups = first.done("-o json cluster backup list")?.json()?;
         let backup = backups[0]["id"].as_str().context("no cluster backup")?;
@@ -40,7 +41,8 @@ fn a_cluster_of_the_previous_release_is_upgraded_in_use_and_passes_the_soak() ->
 
         soak.run("upgrade 1")?;
         all_run(machines, &program("hearthd")?)?;
-        // Until `install`, every command runs the release's CLI with the login that it saved.
+        // Until the soak's `install` step, every command runs the previous release's CLI with its saved
+        // login.
         inventory.check(first).context("after the upgrade")?;
         let now = resources(first, "show")?;
         ensure!(now == shown, "the resources were\n{shown}\nand are\n{now}");
@@ -80,14 +82,14 @@ fn resources(on: &Machine, function: &str) -> Result<String> {
         .stdout)
 }
 
-/// From the fourth machine, which is outside the cluster.
+/// Probes the public addresses from the fourth machine, which is outside the cluster.
 fn probe(machines: &Machines) -> Result<()> {
     wait::until_ok("the public addresses answer", 120, || {
         resources(machines.get(4)?, "probe").map(drop)
     })
 }
 
-/// Loses the cluster, and restores its first node on the fourth machine.
+/// Cuts the power of the whole cluster and restores its first node on the fourth machine.
 fn restore<'a>(machines: &'a Machines, backup: &str) -> Result<&'a Machine> {
     for number in 1..=3 {
         machines.get(number)?.cut_power(machines)?;

@@ -1,4 +1,4 @@
-//! The life of a BMC record, and the deviations of real BMCs, against `mock.py`.
+//! Tests the lifecycle of a BMC record and the quirks of real BMCs against `mock.py`.
 //!
 //! Covers: kindling-server::bmc, kindling-client, hearth::bmc
 
@@ -24,7 +24,7 @@ fn a_bmc_is_registered_and_controls_power_and_boot() -> Result<()> {
         let server = mock.serve(&factory)?;
         mock.register(&factory).context("registering")?;
         mock.control().context("power and boot")?;
-        mock.deviations().context("deviating BMCs")?;
+        mock.deviations().context("vendor quirks")?;
         mock.authentication().context("authentication")?;
         drop(server);
         mock.metal("power status").refused()?.says(&["is unreachable"])?;
@@ -37,6 +37,7 @@ fn a_bmc_is_registered_and_controls_power_and_boot() -> Result<()> {
     })
 }
 
+/// Controls the mock BMC through a JSON state file that it shares with `mock.py`.
 struct Mock<'a> {
     platform: &'a Platform,
     file: PathBuf,
@@ -75,14 +76,14 @@ impl<'a> Mock<'a> {
         Ok(fs::write(&self.file, state.to_string())?)
     }
 
-    /// Changes the system that is registered.
+    /// Sets a property of `Blade2`, the registered system.
     fn set_system(&self, key: &str, value: Value) -> Result<()> {
         let mut systems = self.state()?["systems"].take();
         systems["Blade2"][key] = value;
         self.set("systems", systems)
     }
 
-    /// `hearth metal WORDS MACHINE`.
+    /// Builds `hearth metal WORDS MACHINE`.
     fn metal(&self, words: &str) -> Cmd {
         self.platform.hearth(&format!("metal {words} {MACHINE}"))
     }
@@ -91,6 +92,7 @@ impl<'a> Mock<'a> {
         self.metal("boot").arg(device)
     }
 
+    /// Runs a power action and checks which Redfish reset types it sent.
     fn power_sends(&self, action: &str, reset_types: &[&str]) -> Result<()> {
         let result = self.metal(&format!("power {action} -o json")).ok()?.json()?;
         ensure!(result["reset_types"] == json!(reset_types), "{action}: {result}");
@@ -117,7 +119,7 @@ impl<'a> Mock<'a> {
         wrong.says(&["HTTP 401", "The value *** is not valid. Correct the request."])?;
         ensure!(
             wrong.code == Some(8),
-            "it passes for an expired Hearth login: {wrong}"
+            "the exit code must differ from that of an expired Hearth login: {wrong}"
         );
         ensure!(
             self.state()?["failed_logins"] == 1,
@@ -186,7 +188,7 @@ impl<'a> Mock<'a> {
         self.set_system("sources", json!(["None", "Hdd"]))?;
         self.boot("pxe").refused()?.says(&["only None, Hdd"])?;
 
-        // Another origin, at which the same mock listens.
+        // A different origin that reaches the same mock.
         let elsewhere = format!("https://localhost:{PORT}/redfish/v1/");
         for (response, message) in [
             (
@@ -255,6 +257,8 @@ impl<'a> Mock<'a> {
         Ok(server)
     }
 
+    /// Checks that the password is not stored in plain text, that actions are logged with their user, and
+    /// that the record survives a crash of Kindling.
     fn secrecy_and_durability(&self) -> Result<()> {
         let grep = |text: &str| {
             let grep =
@@ -263,7 +267,7 @@ impl<'a> Mock<'a> {
         };
         ensure!(
             grep("sealed_password")?.code == Some(0),
-            "the search sees no stored record"
+            "grep did not find the stored record"
         );
         let found = grep(PASSWORD)?;
         ensure!(found.stdout.is_empty(), "the password is in {found}");

@@ -1,4 +1,4 @@
-//! Power and boot control over Redfish: against a mock, and against the emulator of `sushy-tools`.
+//! Tests power and boot control over Redfish, against a mock and against the `sushy-tools` emulator.
 
 mod mock;
 mod sushy;
@@ -19,13 +19,13 @@ const NEEDS: [Need; 2] = [
     Need::Program("python3", "python3"),
 ];
 
-/// Starts a control plane. Kindling runs only on a node with an address.
+/// Starts a control plane. It is given an address because Kindling runs only on a node that has one.
 fn start_cluster(platform: &Platform) -> Result<()> {
     Cmd::new("ip").words("address add 10.90.0.1/24 dev lo").ok()?;
     platform.up("--only control-plane --no-first-vm --address 10.90.0.1")
 }
 
-/// `hearth metal bmc WORDS`, with a password.
+/// Builds `hearth metal bmc WORDS` with `password` on standard input.
 fn with_password(platform: &Platform, words: &str, password: &str) -> Cmd {
     platform
         .hearth(&format!("metal bmc {words} --password-stdin"))
@@ -35,12 +35,13 @@ fn with_password(platform: &Platform, words: &str, password: &str) -> Cmd {
 struct Certificate {
     file: PathBuf,
     key: PathBuf,
-    /// As OpenSSL prints it.
+    /// SHA-256 fingerprint in OpenSSL's output format.
     fingerprint: String,
 }
 
 impl Certificate {
-    /// Self-signed and without a usable name, like a factory certificate, unless `options` say otherwise.
+    /// Creates a certificate. Unless `options` override this, it is self-signed and has no usable host name,
+    /// like a BMC's factory certificate.
     fn create(platform: &Platform, name: &str, options: &str) -> Result<Self> {
         let directory = platform.sandbox().path();
         let openssl = |words: &str| Cmd::new("openssl").dir(directory).words(words).ok();
@@ -61,12 +62,12 @@ impl Certificate {
     }
 }
 
-/// A Redfish server on [`PORT`]. It is killed when this is dropped.
+/// A Redfish server process that listens on [`PORT`] and is killed on drop.
 struct Server(Child);
 
 impl Server {
     fn start(platform: &Platform, command: Cmd) -> Result<Self> {
-        // Among the logs that a failed test shows.
+        // Write to the platform's log directory, so that a failed test prints this log too.
         let log = File::create(platform.data().join("log/redfish.log"))?;
         let mut command = command.into_command();
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);

@@ -1,4 +1,5 @@
-//! OpenStack's Redfish emulator, unmodified, with its fake driver. It has Basic authentication, TLS 1.2, and power changes that take seconds.
+//! Tests against OpenStack's unmodified Redfish emulator with its fake driver. The emulator uses Basic
+//! authentication and TLS 1.2, and its power changes take seconds.
 //!
 //! Covers: kindling-server::bmc, hearth::bmc
 
@@ -96,7 +97,7 @@ fn start_emulator(platform: &Platform, certificate: &Certificate) -> Result<Serv
     Server::start(platform, emulator)
 }
 
-/// Reads a system from the emulator itself, not through Kindling.
+/// Reads a system directly from the emulator, bypassing Kindling.
 fn read_system(id: &str) -> Result<Value> {
     Cmd::new("curl")
         .words("--silent --show-error --fail --insecure --noproxy * --user")

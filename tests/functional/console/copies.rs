@@ -1,5 +1,6 @@
-//! Thousands of VMs for the console to list. The API would take many minutes to create them, so the stored records of one
-//! real, stopped VM are copied. The copies are served like any VM, but no node is assigned them.
+//! Creates thousands of VMs for the console to list. The API would take many minutes to create them, so this
+//! copies the stored records of one real, stopped VM. The API serves the copies like any VM, but they are not
+//! assigned to a node.
 
 use std::fmt::Write as _;
 use std::net::Ipv4Addr;
@@ -10,7 +11,7 @@ use serde_json::{Value, json};
 
 /// The number of the real VM, which console/tests/scale.mjs deletes.
 const ORIGINAL: u32 = 17;
-/// Each has three keys, and a transaction at most 128 operations.
+/// Each VM has three keys, and a transaction holds at most 128 operations.
 const VMS_PER_TRANSACTION: usize = 40;
 const FIRST_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 77, 100, 0);
 
@@ -22,16 +23,16 @@ fn shard_of(number: u32) -> String {
     format!("s{}", number % 10)
 }
 
-/// `etcdctl` with the operator's certificate, which may write PlasmaVMC's keys.
+/// Builds an `etcdctl` command with the operator's certificate, which may write PlasmaVMC's keys.
 fn etcdctl(platform: &Platform) -> Cmd {
     store::at(&["https://127.0.0.1:2379"])
         .dir(&platform.data().join("pki"))
         .words("--cacert ca.crt --cert root.crt --key root.key --command-timeout 60s")
 }
 
-/// Gives the default project the VMs `vm-0001` and up, each with the label `shard=sDIGIT`.
+/// Fills the default project with `count` VMs named `vm-0001` and up, each labelled `shard=sDIGIT`.
 pub(super) fn fill_project(platform: &Platform, count: u32) -> Result<()> {
-    // A sweep would assign the copies to the node.
+    // Postpone the periodic sweep, which would assign the copies to the node.
     platform
         .hearth("config set --restart plasmavmc.sweep_s 86400")
         .ok()?;

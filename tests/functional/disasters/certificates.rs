@@ -1,4 +1,5 @@
-//! Machines that were off for longer than their certificates last, and a clock that was wrong.
+//! Tests recovery after machines were powered off until their certificates expired, and after the clock was
+//! wrong.
 //!
 //! Covers: hearth-node, iam-client, kindling-server
 
@@ -12,7 +13,8 @@ use hearth_tests::{Cmd, wait};
 use super::runbook::Runbook;
 use super::{join, scenario};
 
-/// The command, and every process that it starts, with the clock offset that `file` holds at any moment.
+/// Runs `command` and its child processes under libfaketime. The clock offset is reread from `file`, so a
+/// test can change it while they run.
 fn with_clock(command: Cmd, file: &Path) -> Cmd {
     command
         .env("LD_PRELOAD", "/usr/$LIB/faketime/libfaketimeMT.so.1")
@@ -42,7 +44,7 @@ fn start_together(runbook: &Runbook, machines: &[&Machine], clock: &Path) -> Res
     })
 }
 
-/// The cluster takes a sign-in and a change, and the compute-only node is ready.
+/// Checks that the cluster accepts a sign-in and a write, and that the compute-only node is ready.
 fn works(on: &Machine, password: &str, clock: &Path, group: &str) -> Result<()> {
     let script = format!(
         "hearth login --username admin --password-stdin; hearth --idempotency-key {group} security-group create {group}; hearth -o json node show worker"
@@ -85,12 +87,13 @@ fn a_majority_starts_after_40_days_and_2_years_and_a_wrong_clock_heals() -> Resu
         with_clock(second.hearth("node remove node01"), &clock).ok()?;
         stays_out(first, second, &clock)?;
 
-        // The clock was wrong, and is corrected while everything runs.
+        // Treat the offset as a wrong clock, and correct it while the cluster is running.
         fs::write(&clock, "+0")?;
         wait::until_ok("the cluster has noticed the corrected clock", 180, || {
             works(second, &password, &clock, "corrected")
         })?;
-        // Its open connections keep it ready until each process has noticed the new time.
+        // The worker's open connections keep it ready until each process has noticed the new time, so check
+        // its certificates too.
         wait::until_ok("the compute-only node's certificates are valid now", 60, || {
             let verify = "cd $HEARTH_DATA_DIR/pki; openssl verify -CAfile ca.crt relay.crt agent-worker.crt guard-worker.crt";
             worker.shell(verify).ok().map(drop)
@@ -125,7 +128,8 @@ fn reissue_needs_the_key_and_a_member(worker: &Machine, control: &Machine) -> Re
     reissue("relay.key")?.says(&["was removed"]).map(drop)
 }
 
-/// The removed machine has the CA key and signs itself valid certificates, which open nothing.
+/// Checks that the cluster rejects a removed machine, although that machine still has the CA key and issues
+/// itself valid certificates.
 fn stays_out(removed: &Machine, member: &Machine, clock: &Path) -> Result<()> {
     with_clock(removed.hearth("cluster init"), clock).ok()?;
     let whoami = |from: &Machine| {

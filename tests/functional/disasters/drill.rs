@@ -1,4 +1,4 @@
-//! Restores beside the live cluster, on its link.
+//! Tests restoring a cluster backup while the original cluster is still running on the same network.
 //!
 //! Covers: plasmavmc-backups, hearth-service, hearth-node, hearth::cluster_restore
 
@@ -41,7 +41,8 @@ fn has_sent_nothing(spare: &Machine) -> Result<()> {
         .map(drop)
 }
 
-/// Connects with the operator's certificate and verifies only the CA, as earlier releases do.
+/// Returns whether `server` accepts `client` on `port`. Connects with the operator's certificate and verifies
+/// only the CA, as earlier releases do.
 fn is_served(client: &Machine, server: &Machine, port: u16) -> Result<bool> {
     let curl =
         "cd $HEARTH_DATA_DIR/pki; curl --silent --noproxy '*' --cacert ca.crt --cert root.crt --key root.key";
@@ -52,6 +53,7 @@ fn is_served(client: &Machine, server: &Machine, port: u16) -> Result<bool> {
         == Some(0))
 }
 
+/// Checks that each cluster rejects the other's certificates, and that both have the backed-up data.
 fn are_apart(live: &Machine, spare: &Machine) -> Result<()> {
     for port in [2379, 2380, 2389, 8081, 8443, 8444, 8445, 8448, 8450, 20160] {
         ensure!(
@@ -157,7 +159,7 @@ fn a_restored_cluster_never_contacts_its_original() -> Result<()> {
         are_apart(live, spare)?;
         deletion_during_a_backup(live)?;
 
-        // What an earlier restore has left on a machine does not concern the cluster that it joins.
+        // Files left on a machine by an earlier restore must not affect the cluster that it joins.
         spare.shell("cd $HEARTH_DATA_DIR; old=$(cat pki/incarnation); cd; hearth reset --yes; mkdir -p d/kindling; touch d/kindling/{restored,$old}").ok()?;
         machines.share_kvm_verdict()?;
         join(spare, live, "")?;
@@ -196,7 +198,8 @@ fn a_restored_vm_does_not_rely_on_the_originals_replica() -> Result<()> {
     })
 }
 
-/// The agent is suspended, so that the backup waits at the first volume while the second is deleted.
+/// Deletes a volume during a cluster backup, then cancels a second backup. The agent is suspended so that the
+/// backup waits at the first volume in the meantime.
 fn deletion_during_a_backup(on: &Machine) -> Result<()> {
     on.shell("for name in first second; do hearth volume create $name --size 1MiB --wait; done")
         .ok()?;

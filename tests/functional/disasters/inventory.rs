@@ -1,4 +1,4 @@
-//! One of everything: creating it, and checking that all of it is there.
+//! Creates a resource of every kind, and checks after a restore or an upgrade that all of them are intact.
 
 use std::fs;
 
@@ -31,7 +31,7 @@ hearth volume upload spare "$HOME/own.raw"
 hearth volume snapshot spare --as monday --wait
 "#;
 
-/// Lists that a restore must leave exactly as they are.
+/// List commands whose output must be identical after a restore.
 const LISTS: [&str; 8] = [
     "iam user list",
     "iam project list",
@@ -43,6 +43,7 @@ const LISTS: [&str; 8] = [
     "image list --project blue",
 ];
 
+/// The state recorded after creating the resources, which later checks compare against.
 pub(crate) struct Inventory {
     lists: Vec<Value>,
     api_key: String,
@@ -59,7 +60,8 @@ fn lists(on: &Machine) -> Result<Vec<Value>> {
     LISTS.iter().map(|words| json(on, words)).collect()
 }
 
-/// Runs a script once, when the guest has mounted its root disk and sees its volume.
+/// Waits until the guest has mounted its root disk and sees its volume, then runs `script` in it exactly
+/// once.
 fn in_guest(on: &Machine, script: &str) -> Result<String> {
     let exec = |script| on.hearth("vm exec web -- sh -ec").arg(script).ok();
     wait::until_ok("the guest has its disks", BOOT_LIMIT_S, || {
@@ -68,6 +70,7 @@ fn in_guest(on: &Machine, script: &str) -> Result<String> {
     Ok(exec(script)?.stdout.trim().to_owned())
 }
 
+/// Builds a `curl` request for the key `price` of a database.
 pub(super) fn database_key(on: &Machine, api_key: &str, database: &str) -> Cmd {
     on.run("curl")
         .words("--silent --show-error --fail-with-body --noproxy * --cacert")
@@ -84,7 +87,7 @@ pub(super) fn fill_database(on: &Machine) -> Result<String> {
     let key = json(on, "iam key create app --role operator --on project/blue")?;
     let key = key["secret"].as_str().context("no secret")?.to_owned();
     // The upgrade test runs this against release 2da93797, which can reject a new API key at first.
-    wait::until_ok("the database takes a key", 60, || {
+    wait::until_ok("the database accepts a write", 60, || {
         database_key(on, &key, "shop")
             .words("--request PUT --data-binary 42")
             .ok()
@@ -112,7 +115,7 @@ fn audit_records(on: &Machine) -> Result<Vec<String>> {
 }
 
 impl Inventory {
-    /// The VM and its volume go to `node`.
+    /// Creates the resources, placing the VM and its volume on `node`.
     pub(crate) fn create(on: &Machine, node: &str) -> Result<Self> {
         on.shell(CREATE).ok()?;
         let api_key = fill_database(on)?;
@@ -134,7 +137,7 @@ impl Inventory {
         })
     }
 
-    /// For later checks with a newer CLI, which prints more fields.
+    /// Records the lists again, so that later checks can use a newer CLI that prints more fields.
     pub(crate) fn reread_lists(&mut self, on: &Machine) -> Result<()> {
         self.lists = lists(on)?;
         Ok(())

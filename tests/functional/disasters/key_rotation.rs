@@ -1,4 +1,5 @@
-//! After `hearth cluster rotate-keys`, a removed machine's keys open nothing, and the cluster still opens everything.
+//! Tests that after `hearth cluster rotate-keys` a removed machine's keys are useless, while the cluster can
+//! still decrypt all of its data.
 //!
 //! Covers: hearth-seal, iam-app::rotation, kindling-server, hearth::rotate_keys
 
@@ -32,7 +33,8 @@ fn field(on: &Machine, command: &str, pointer: &str) -> Result<String> {
         .to_owned())
 }
 
-/// Creates a TSIG key and a backup that holds it. Returns the key and the backup's ID.
+/// Creates a TSIG key and a cluster backup that contains it. Returns the key in `dig -y` format and the ID of
+/// the backup.
 fn key_and_backup(on: &Machine, name: &str, earlier: &str) -> Result<(String, String)> {
     let secret = field(on, &format!("dns key create {name} --transfer"), "/secret")?;
     on.done("cluster backup create --wait")?;
@@ -65,7 +67,7 @@ fn aegis(on: &Machine, path: &str) -> Cmd {
         .arg(format!("https://127.0.0.1:8443{path}"))
 }
 
-/// How many of Aegis's sealed records a key opens.
+/// Returns the number of Aegis's sealed records that `sealer` can decrypt.
 fn opened_by(sealer: &Sealer, on: &Machine) -> Result<usize> {
     let listing = on
         .run("etcdctl")
@@ -89,7 +91,8 @@ fn keyrings(on: &Machine) -> Result<[Keyring; 2]> {
     Ok([load("seal.key")?, load("dns-seal.key")?])
 }
 
-/// Starts a rotation while one server is frozen, and kills both servers in the middle of it.
+/// Starts a rotation while one Aegis server is suspended, kills both servers mid-rotation, and waits until
+/// the rotation resumes.
 fn interrupt_a_rotation(first: &Machine, second: &Machine, api_key: &str) -> Result<()> {
     let rotation = |on| aegis(on, "/v1/key-rotation").arg("--oauth2-bearer").arg(api_key);
     let servers = [first.pid("aegis")?, second.pid("aegis")?];
@@ -109,7 +112,7 @@ fn interrupt_a_rotation(first: &Machine, second: &Machine, api_key: &str) -> Res
         send(server, Signal::SIGKILL);
     }
     [first, second].into_iter().try_for_each(|on| {
-        wait::until_ok("the rotation has continued", 120, || {
+        wait::until_ok("the rotation has resumed", 120, || {
             rotation(on).ok()?.says(&["replacing_ca"]).map(drop)
         })
     })
@@ -166,7 +169,7 @@ fn a_removed_machines_keys_are_replaced_despite_a_crash() -> Result<()> {
             .try_for_each(|request| request.refused().map(drop))?;
         ensure!(
             opened_by(&old_sealer, first)? == 0,
-            "the old seal key opens records"
+            "the old seal key still decrypts records"
         );
         ensure!(keyrings(first)? == keyrings(second)?);
         ensure!(

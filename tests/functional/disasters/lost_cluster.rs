@@ -1,4 +1,4 @@
-//! Everything is lost but the backup and its passphrase.
+//! Tests restoring a cluster when only its backup and the passphrase survive.
 //!
 //! Covers: plasmavmc-backups, hearth-backup, chainfire-server::offline, flaredb-client, plasmavmc-store::recovery,
 //! hearth::cluster_restore, hearth::cluster_backup, hearth::backup::cluster
@@ -25,7 +25,7 @@ impl Offsite {
         Ok(Self(directory, passphrase))
     }
 
-    /// Moves the repository, as it would be mounted elsewhere after a disaster.
+    /// Renames the repository's directory, because after a disaster it may be mounted at another path.
     fn moved(self) -> Result<Self> {
         let directory = format!("{}-moved", self.0);
         fs::rename(&self.0, &directory)?;
@@ -98,7 +98,7 @@ fn a_cluster_comes_back_on_another_machine() -> Result<()> {
 
 const METAL: &str = "52-54-00-00-00-07";
 
-/// Records an installed bare-metal machine, which is to be erased at its next network boot.
+/// Stores a record of an installed bare-metal machine and schedules it to be erased at its next network boot.
 fn order_wipe(on: &Machine) -> Result<()> {
     let record = serde_json::json!({
         "v": 1, "seen_s": 5, "stage": {"installed": {"node": "node07", "disk": "A", "wipe": false, "begun": true}},
@@ -113,7 +113,7 @@ fn order_wipe(on: &Machine) -> Result<()> {
     on.done("metal list")?.says(&["to be erased"]).map(drop)
 }
 
-/// None of these may leave anything in the way of the real restore.
+/// Checks that invalid restore commands fail without leaving state that would block the real restore.
 fn refusals(on: &Machine, offsite: &Offsite, machines: &Machines) -> Result<()> {
     let wrong = machines.path().join("wrong").display().to_string();
     fs::write(&wrong, "another passphrase\n")?;
@@ -129,7 +129,8 @@ fn refusals(on: &Machine, offsite: &Offsite, machines: &Machines) -> Result<()> 
     Ok(())
 }
 
-/// The restored cluster finds its backup at the new location, notices damage, and deletes it.
+/// Checks that the restored cluster finds its backup at the new location, detects corruption in it, and can
+/// delete it.
 fn life_cycle(on: &Machine, offsite: &Offsite) -> Result<()> {
     let listed = on.done("-o json cluster backup list")?.json()?;
     ensure!(
@@ -162,7 +163,7 @@ fn three_machines_come_back_at_other_addresses() -> Result<()> {
         let new = machines.get(4)?;
         let runbook = Runbook::open("lost-cluster")?;
         let offsite = Offsite::new(machines)?;
-        // It begins as a single machine.
+        // Start as a single machine without an address, then grow into a cluster.
         old.hearth("up --no-first-vm --nodes 1").ok()?;
         let growth = Runbook::open("address-change")?;
         growth.run("Change the address", old, &[("ADDRESS", &old.address)])?;
@@ -212,7 +213,9 @@ fn a_scheduled_backup_without_disks_restores_onto_one_node() -> Result<()> {
         return Ok(());
     }
     scenario(2, |machines| {
-        let (old, new, offsite) = (machines.get(1)?, machines.get(2)?, Offsite::new(machines)?);
+        let old = machines.get(1)?;
+        let new = machines.get(2)?;
+        let offsite = Offsite::new(machines)?;
         old.hearth("up --no-first-vm --nodes 2").ok()?;
         old.hearth(&format!("up --address {}", old.address))
             .refused()?
@@ -264,7 +267,8 @@ fn a_scheduled_backup_without_disks_restores_onto_one_node() -> Result<()> {
     })
 }
 
-/// The restored schedule, which keeps one backup and runs every minute, prunes older backups only after it is set again.
+/// Checks that the restored schedule (keep one backup, run every minute) prunes pre-restore backups only
+/// after the schedule has been set again.
 fn check_restored_retention(new: &Machine) -> Result<()> {
     let source = new.done("-o json cluster restore-status")?.json()?["backup"].take();
     let newest_run = || anyhow::Ok(new.done("-o json cluster backup status")?.json()?["runs"][0].take());
@@ -300,7 +304,7 @@ fn check_restored_retention(new: &Machine) -> Result<()> {
     Ok(())
 }
 
-/// Kills the command once it has started the first services.
+/// Starts the restore command and kills it once it has started the first services.
 fn interrupt(on: &Machine, restore: &str) -> Result<()> {
     let mut child = on.hearth(restore).into_command().spawn()?;
     let started = wait::until_ok("FlareDB runs", 300, || on.pid("flaredb-1").map(drop));

@@ -1,4 +1,5 @@
-//! Machines move, one is lost, then a majority, then every replica of the database.
+//! Tests escalating failures in one cluster: machines change address, one machine is lost, then a majority,
+//! then every database replica.
 //!
 //! Covers: kindling-server, chainfire-server::offline, flaredb-pd, hearth::db_recover
 
@@ -74,7 +75,7 @@ fn machines_move_and_are_lost_until_one_is_left() -> Result<()> {
     })
 }
 
-/// The old address is gone before Hearth hears of the new one.
+/// Changes a machine's address. The old address is removed before Hearth is notified of the new one.
 fn change_address(machine: &Machine, address: &str, signed_in: &Machine) -> Result<()> {
     machine
         .shell(&format!(
@@ -98,7 +99,7 @@ fn change_address(machine: &Machine, address: &str, signed_in: &Machine) -> Resu
     })
 }
 
-/// Without the first machine, browsers and OIDC clients are sent to the node that they have reached.
+/// Checks that, with the first machine gone, a node advertises its own address to browsers and OIDC clients.
 fn names_itself(node: &Machine) -> Result<()> {
     let base = format!("https://{}:8440", node.address);
     let curl = || {
@@ -125,7 +126,7 @@ fn replace(replacement: &Machine, survivor: &Machine) -> Result<()> {
     let token = runbook.run("Create a token", survivor, &[])?.stdout;
     ensure!(
         token.starts_with("node04."),
-        "the replacement takes a used name: {token}"
+        "the replacement reuses a node name: {token}"
     );
     runbook.run(
         "Join the replacement",

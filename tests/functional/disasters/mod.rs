@@ -1,4 +1,4 @@
-//! The disasters of `docs/runbooks`, each recovered from by the commands on its page.
+//! Reproduces each disaster in `docs/runbooks` and recovers from it with the commands of its runbook.
 
 mod certificates;
 mod drill;
@@ -26,7 +26,8 @@ const NEEDS: [Need; 5] = [
     Need::Program("faketime", "faketime"),
 ];
 
-/// As [`Machines::scenario`], and the machines share the outcome of the KVM probe, which is slow where KVM hangs.
+/// Like [`Machines::scenario`], but the machines share one KVM probe result, because the probe is slow on
+/// hosts where KVM hangs.
 fn scenario(count: u8, run: impl FnOnce(&Machines) -> Result<()>) -> Result<()> {
     Machines::scenario(count, &NEEDS, |machines| {
         machines.share_kvm_verdict()?;
@@ -34,7 +35,8 @@ fn scenario(count: u8, run: impl FnOnce(&Machines) -> Result<()>) -> Result<()> 
     })
 }
 
-/// Has `hearth up` register [`light_image`] as `tiny`. Every cluster backup copies the images, and every restore imports them.
+/// Makes `hearth up` register [`light_image`] as `tiny`. This saves time, because every cluster backup copies
+/// the images and every restore imports them.
 pub(super) fn with_light_image(command: Cmd) -> Result<Cmd> {
     Ok(command.env("HEARTH_TINY_IMAGE", light_image()?))
 }

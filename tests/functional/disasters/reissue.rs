@@ -1,4 +1,5 @@
-//! What Kindling reissues without a valid certificate, and when it changes a node's address.
+//! Tests which certificates Kindling reissues without a valid client certificate, and who may change a node's
+//! address.
 
 use std::fs;
 
@@ -6,7 +7,8 @@ use anyhow::Result;
 use hearth_tests::machines::Machine;
 use hearth_tests::{Cmd, wait};
 
-/// The request that `owner` would send for one of its certificates, sent from `sender`.
+/// Builds the reissue request that `owner` would send for one of its certificates, to be sent from `sender`
+/// to `server`.
 fn request(owner: &Machine, certificate: &str, sender: &Machine, server: &Machine) -> Result<Cmd> {
     let file = |extension| {
         owner
@@ -29,7 +31,8 @@ fn request(owner: &Machine, certificate: &str, sender: &Machine, server: &Machin
         .stdin(body.to_string()))
 }
 
-/// `worker` is a compute-only node, and `elsewhere` is not in the cluster.
+/// Checks that a node's address changes only at that node's own request. `worker` is a compute-only node, and
+/// `outsider` is not in the cluster.
 pub(super) fn only_the_node_itself_changes_its_address(
     control: &Machine,
     worker: &Machine,

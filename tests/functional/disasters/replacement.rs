@@ -1,4 +1,5 @@
-//! A machine is lost with VMs on it, and its replacement takes its name. The steps are in `replacement.sh`.
+//! Tests replacing a lost machine that hosted VMs with a new machine of the same name. The steps are
+//! functions in `replacement.sh`.
 //!
 //! Covers: kindling-server, kindling-client, hearth-node, plasmavmc-vms::node, plasmavmc-vms::orphan, plasmavmc-vms::adopt,
 //! hearth::orphan, hearth::node_remove
@@ -55,7 +56,7 @@ fn step(on: &Machine, name: &str) -> Result<()> {
         .with_context(|| name.to_owned())
 }
 
-/// The third machine is the replacement.
+/// Destroys `lost`, joins the third machine under its name, and recovers its VMs.
 fn replace(machines: &Machines, lost: &Machine, survivor: &Machine, roles: &str) -> Result<()> {
     let runbook = Runbook::open("lost-machine")?;
     let replacement = machines.get(3)?;

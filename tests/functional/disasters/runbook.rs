@@ -1,4 +1,4 @@
-//! Runs the commands of a page in `docs/runbooks` as they are written.
+//! Runs the commands of a page in `docs/runbooks` verbatim.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,7 +8,7 @@ use hearth_tests::machines::Machine;
 use hearth_tests::{Cmd, Output};
 
 pub(super) struct Runbook {
-    /// The `sh` blocks below each heading.
+    /// The concatenated `sh` blocks of each section, by heading.
     sections: BTreeMap<String, String>,
     used: RefCell<BTreeSet<String>>,
 }

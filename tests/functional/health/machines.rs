@@ -1,4 +1,4 @@
-//! Faults of whole machines, seen from another computer.
+//! Tests that faults of whole machines are reported to a client outside the cluster.
 //!
 //! Covers: monitor-core, monitor-probe, monitor-server
 
@@ -60,7 +60,7 @@ fn faults_of_machines_are_named_from_any_computer() -> Result<()> {
         expect(|| first.hearth(STATUS), &["chainfire-member-down"])?.says(&["chainfire-node03"])?;
         firewall(third.run("nft"), "input", "policy accept")?;
 
-        // A cluster without findings survives the loss of a machine.
+        // A cluster that reports no findings must survive the loss of one machine.
         expect(status, &[])?;
         third.cut_power(machines)?;
         expect(status, &["node-down on node03"])?.says(&["hearth node remove node03"])?;
@@ -88,7 +88,7 @@ fn faults_of_machines_are_named_from_any_computer() -> Result<()> {
                 .map(drop)
         })?;
         expect(status, &expected)?;
-        // Without a credential that the monitor knows, the CLI asks the API addresses.
+        // With a credential that the monitor does not know, the CLI falls back to probing the API addresses.
         let config = laptop.data().with_file_name("config.toml");
         fs::write(&config, fs::read_to_string(&config)?.replace(&key, "unknown"))?;
         expect(status, &["chainfire-no-quorum", "api-unreachable"]).map(drop)

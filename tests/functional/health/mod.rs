@@ -1,4 +1,5 @@
-//! Cluster health, logs and metrics. Faults are really planted, and `hearth status` must name exactly those.
+//! Tests cluster health, logs and metrics. The tests inject real faults, and `hearth status` must report
+//! exactly those.
 
 mod machines;
 mod notifications;
@@ -22,7 +23,8 @@ const FAKETIME: Need = Need::Program("faketime", "faketime");
 const CURL: Need = Need::Program("curl", "curl");
 const API: &str = "https://127.0.0.1:8440";
 
-/// Waits until `hearth status` has exactly these findings, each with a fix, and its exit code agrees with them.
+/// Waits until `hearth status` reports exactly the `expected` findings, each with a fix, and exits with the
+/// matching code.
 fn expect(status: impl Fn() -> Cmd, expected: &[&str]) -> Result<Output> {
     let wanted: BTreeSet<&str> = expected.iter().copied().collect();
     let output = wait::until(&format!("the findings are {expected:?}"), 180, || {
@@ -36,7 +38,7 @@ fn expect(status: impl Fn() -> Cmd, expected: &[&str]) -> Result<Output> {
                 critical |= severity == "critical";
             }
         }
-        // The disk of the machine that runs the tests.
+        // Ignore unexpected disk findings, which depend on the host that runs the tests.
         found.retain(|finding| {
             !(finding.starts_with("disk-low") || finding.starts_with("disk-slow")) || wanted.contains(finding)
         });
@@ -60,7 +62,7 @@ fn with_clock(command: Cmd, offset: &str) -> Cmd {
         .env("NO_FAKE_STAT", "1")
 }
 
-/// Runs `check` while a file is gone.
+/// Runs `check` with `file` temporarily renamed.
 fn without<T>(file: &Path, check: impl FnOnce() -> Result<T>) -> Result<T> {
     let aside = file.with_extension("aside");
     fs::rename(file, &aside).with_context(|| format!("cannot move {}", file.display()))?;
@@ -69,7 +71,8 @@ fn without<T>(file: &Path, check: impl FnOnce() -> Result<T>) -> Result<T> {
     outcome
 }
 
-/// A firewall of another program, whose chain on `hook` has these rules.
+/// Imitates another program's firewall by installing an nftables chain on `hook` with `rules`. Replaces the
+/// chain of any earlier call.
 fn firewall(nft: Cmd, hook: &str, rules: &str) -> Result<()> {
     let table = format!("table inet other {{ chain c {{ type filter hook {hook} priority 0; {rules}; }}; }}");
     nft.words("-f -")
@@ -78,7 +81,7 @@ fn firewall(nft: Cmd, hook: &str, rules: &str) -> Result<()> {
         .map(drop)
 }
 
-/// The file of the only image.
+/// Returns the file of the platform's only image.
 fn image_file(platform: &Platform) -> Result<PathBuf> {
     let files = fs::read_dir(platform.data().join("plasmavmc/images"))?.flatten();
     files
@@ -87,7 +90,7 @@ fn image_file(platform: &Platform) -> Result<PathBuf> {
         .context("no image file")
 }
 
-/// An API key for monitoring, made with the commands of the guide.
+/// Creates an API key for monitoring by running the commands in the monitoring guide.
 fn viewer_key(platform: &Platform) -> Result<String> {
     let guide = fs::read_to_string(hearth_tests::root().join("docs/guides/monitoring.md"))?;
     let mut last = None;
@@ -101,7 +104,7 @@ fn viewer_key(platform: &Platform) -> Result<String> {
     secret(&last.context("the guide has no commands")?)
 }
 
-/// The secret in the JSON of a new API key.
+/// Extracts the secret from the JSON output of `iam key create`.
 fn secret(created: &Output) -> Result<String> {
     Ok(created.json()?["secret"]
         .as_str()
@@ -109,7 +112,7 @@ fn secret(created: &Output) -> Result<String> {
         .to_owned())
 }
 
-/// The HTTP status and the body of a GET request.
+/// Sends a GET request and returns the HTTP status and the body.
 fn get(platform: &Platform, key: &str, url: &str) -> Result<(String, String)> {
     let curl = Cmd::new("curl").words("-sS --noproxy * -w %{http_code} -H @- --cacert");
     let curl = curl.arg(platform.data().join("pki/ca.crt")).arg(url).limit_s(120);

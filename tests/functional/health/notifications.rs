@@ -1,4 +1,4 @@
-//! Real faults reach a real SMTP server and webhooks.
+//! Tests that real faults cause notifications to a real SMTP server and to webhooks.
 //!
 //! Covers: monitor-core, monitor-server, monitor-client, hearth-mail, plasmavmc-store::incidents, hearth::notification
 
@@ -55,7 +55,7 @@ fn a_failed_backup_and_a_lost_quorum_are_notified() -> Result<()> {
         receiver.wait("mail", "127.0.0.1:2553 responds with REFUSED")?;
         platform.hearth("dns zone delete own.test --force").ok()?;
 
-        // The first attempt fails, and the monitor is killed before the next.
+        // Make the first delivery attempt fail, and kill the monitor before it retries.
         receiver.has(0, "mail", "dns-zone-unserved")?;
         fs::write(&receiver.outage, "")?;
         platform
@@ -243,7 +243,7 @@ fn three_machines_notify_once_and_the_last_one_still_does() -> Result<()> {
                 .context("the old key")
                 .map(drop)
         })?;
-        // Another node must take the webhook over.
+        // Block the first node's webhook deliveries, so that another node has to send them.
         super::firewall(first.run("nft"), "output", "tcp dport 2580 reject")?;
         first.done(&format!(
             "dns zone create copy.test --primaries {}:2553",
@@ -251,10 +251,10 @@ fn three_machines_notify_once_and_the_last_one_still_does() -> Result<()> {
         ))?;
         let unserved = "warning: dns-zone-unserved on node03";
         receiver.wait_for_both(unserved, Instant::now())?;
-        wait::until_ok("the others know what was sent", 60, || {
+        wait::until_ok("the other nodes have the delivery receipts", 60, || {
             let ledger: serde_json::Value =
                 serde_json::from_slice(&fs::read(third.data().join("monitor/alerts.json"))?)?;
-            // The first node's failed delivery leaves a receipt too.
+            // The first node's failed delivery also leaves a receipt, so count only successful ones.
             let receipts = &ledger["alerts"]["dns-zone-unserved/node03/"]["receipts"];
             ensure!(delivered(receipts) == 2, "{receipts}");
             Ok(())
@@ -277,7 +277,8 @@ fn delivered(receipts: &serde_json::Value) -> usize {
         .count()
 }
 
-/// Leaves the drill running, with the finding `restore-drill`.
+/// Checks that a restore drill sends no notifications. The drill keeps running afterwards, with the finding
+/// `restore-drill`.
 fn drill(original: &Machine, spare: &Machine) -> Result<()> {
     let location = r#"--directory "$(realpath "$HOME/..")/nas" --passphrase-file "$HOME/../passphrase""#;
     original

@@ -1,4 +1,4 @@
-//! One machine, seen from itself and from another computer.
+//! Tests the health, logs and metrics of a single machine, locally and from a remote client.
 //!
 //! Covers: monitor-core, monitor-probe, monitor-server, monitor-client, plasmavmc-server::health, hearth::status,
 //! hearth::doctor, hearth::health, hearth::logs, hearth::monitoring
@@ -14,7 +14,7 @@ use super::{
     API, CURL, FAKETIME, STATUS, expect, firewall, get, image_file, viewer_key, with_clock, without,
 };
 
-/// `hearth` on a computer that has no node.
+/// Builds a `hearth` command that runs as if on a computer without a node.
 fn laptop(platform: &Platform, who: &str, words: &str) -> Cmd {
     platform
         .hearth_as(who, words)
@@ -34,10 +34,8 @@ fn sign_in(platform: &Platform, who: &str, key: &str) -> Result<()> {
 fn faults_are_named_and_logs_and_metrics_are_served() -> Result<()> {
     Platform::scenario(&[CURL, FAKETIME], |platform| {
         platform.up("--nodes 1 --no-first-vm")?;
-        let (key, admin) = (
-            viewer_key(platform)?,
-            platform.create_key("iam key create admin")?,
-        );
+        let key = viewer_key(platform)?;
+        let admin = platform.create_key("iam key create admin")?;
         sign_in(platform, "viewer", &key)?;
         sign_in(platform, "admin", &admin)?;
         platform.hearth("volume create data --size 1MiB --wait").ok()?;
@@ -75,7 +73,7 @@ fn faults_are_named_and_logs_and_metrics_are_served() -> Result<()> {
     })
 }
 
-/// Several at once, because each check costs time.
+/// Injects several faults at once, because each status check is slow.
 fn faults(platform: &Platform) -> Result<()> {
     let id = platform.json("volume show data")?["id"].take();
     let volume = format!(
@@ -102,7 +100,7 @@ fn faults(platform: &Platform) -> Result<()> {
     expect(|| platform.hearth(STATUS), &[]).map(drop)
 }
 
-/// Every process is a target, and every target serves metrics.
+/// Checks that every process is a scrape target and that every target serves metrics.
 fn metrics(platform: &Platform, key: &str) -> Result<()> {
     let targets: Vec<Value> =
         serde_json::from_str(&get(platform, key, &format!("{API}/v1/monitoring/targets"))?.1)?;

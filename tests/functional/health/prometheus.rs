@@ -1,4 +1,4 @@
-//! Prometheus with the shipped configuration, rules and dashboards.
+//! Runs Prometheus with the shipped configuration, rules and dashboards.
 //!
 //! Covers: monitor-server, flaredb-metrics, hearth::metrics, hearth::monitoring
 
@@ -18,7 +18,7 @@ const NEEDS: [Need; 3] = [
     Need::Program("prometheus", "prometheus"),
     Need::Program("dig", "bind9-dnsutils"),
 ];
-/// Words of PromQL that are followed by a list of labels.
+/// PromQL keywords that are followed by a list of labels.
 const GROUPING: [&str; 4] = ["by", "without", "on", "ignoring"];
 const OPERATORS: [&str; 3] = ["and", "or", "unless"];
 
@@ -28,11 +28,11 @@ fn every_panel_and_alert_has_its_series_and_alerts_fire() -> Result<()> {
         return Ok(());
     }
     Platform::scenario(&NEEDS, |platform| {
-        // A node's traffic is that of its default route.
+        // A node reports the traffic of its default route's interface, so it needs a default route.
         Cmd::new("ip").words("link add uplink up type bridge").ok()?;
         Cmd::new("ip").words("route add default dev uplink").ok()?;
         platform.up("--nodes 1 --no-first-vm")?;
-        // Nothing listens there, so forwarded queries fail.
+        // Nothing listens on this port, so forwarded queries fail.
         platform
             .hearth("config set flashdns.forward.upstreams [\"127.0.0.1:9\"] --restart")
             .ok()?;
@@ -58,7 +58,8 @@ fn every_panel_and_alert_has_its_series_and_alerts_fire() -> Result<()> {
     })
 }
 
-/// The shipped files with shorter times.
+/// Writes the shipped configuration and rules to `directory`, with shorter intervals and without the alerts'
+/// `for:` delays.
 fn configure(platform: &Platform, directory: &Path, key: &str) -> Result<()> {
     let shipped = root().join("monitoring/prometheus");
     let read = |name: &str| fs::read_to_string(shipped.join(name));
@@ -116,7 +117,7 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
-/// The series selectors of an expression, with their label matchers.
+/// Returns the series selectors of a PromQL expression, including their label matchers.
 fn selectors(expression: &str) -> Vec<&str> {
     let is_name = |c: char| c.is_ascii_alphanumeric() || c == '_';
     let mut found = vec![];
@@ -146,7 +147,7 @@ fn selectors_are_found_in_expressions() {
     assert_eq!(selectors(expression), ["x_total{c=~\"5..\"}", "y", "z"]);
 }
 
-/// Requests of every kind that a panel or an alert counts, including failing ones.
+/// Sends requests of every kind that a panel or an alert counts, including failing ones.
 fn traffic(platform: &Platform, key: &str) -> Result<()> {
     get(platform, key, &format!("{API}/v1/databases"))?;
     for name in ["web.default.hearth.internal", "www.example.com"] {
@@ -176,7 +177,8 @@ fn has_all_series(platform: &Platform, key: &str) -> Result<()> {
             wait::until_ok(&format!("the panel {} has data", panel["title"]), 120, || {
                 let mut all = expressions.iter().flat_map(|expression| selectors(expression));
                 let outcome = all.try_for_each(has_result);
-                // The graph of findings has no line for a healthy check.
+                // Evaluate only the last query in full, because the findings graph has no series for a
+                // healthy check.
                 let outcome = outcome.and_then(|()| has_result(expressions.last().context("no query")?));
                 outcome.or_else(|error| traffic(platform, key).and(Err(error)))
             })?;
@@ -184,7 +186,7 @@ fn has_all_series(platform: &Platform, key: &str) -> Result<()> {
     }
     wait::until_ok("no alert fires", 120, || {
         let mut firing = firing()?;
-        // These depend on the machine that runs the tests, and on the failing queries above.
+        // Ignore alerts that depend on the test host or on the failing queries above.
         let of_host = [
             "disk-low",
             "HearthDiskFillingUp",
@@ -198,7 +200,7 @@ fn has_all_series(platform: &Platform, key: &str) -> Result<()> {
     })
 }
 
-/// The firing alerts, as `NAME: SUMMARY`.
+/// Returns the firing alerts, formatted as `NAME: SUMMARY`.
 fn firing() -> Result<BTreeSet<String>> {
     let alerts = api("alerts", "")?;
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();

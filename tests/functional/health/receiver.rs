@@ -1,4 +1,4 @@
-//! The other end of notifications: `receiver.py`.
+//! Runs `receiver.py`, which receives notifications by SMTP and HTTP, and inspects its log.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -9,10 +9,10 @@ use anyhow::{Result, ensure};
 use hearth_tests::{Cmd, wait};
 
 pub(super) const PYTHON: &str = "/usr/bin/python3";
-/// A part of every URL.
+/// Secret path segment that every target URL contains.
 pub(super) const SECRET: &str = "s3cret-path";
 
-/// A helper program, which ends with the test.
+/// A helper process that is killed on drop.
 pub(super) struct Background(pub(super) Child);
 
 impl Drop for Background {
@@ -26,7 +26,7 @@ pub(super) struct Receiver {
     _process: Background,
     address: String,
     log: PathBuf,
-    /// While this file exists, HTTP requests get 503.
+    /// While this file exists, HTTP requests fail with 503.
     pub(super) outage: PathBuf,
 }
 
@@ -50,7 +50,8 @@ impl Receiver {
         Ok(receiver)
     }
 
-    /// The command that creates a target, which is named like its kind and its channel.
+    /// Returns the CLI command that creates a target of this kind. `kind` is also the target's name and its
+    /// channel in the log.
     pub(super) fn target(&self, kind: &str) -> String {
         let host = &self.address;
         let server = match kind {
@@ -79,6 +80,7 @@ impl Receiver {
         })
     }
 
+    /// Waits until both the webhook and the mail target have received `pattern`.
     pub(super) fn wait_for_both(&self, words: &str, since: Instant) -> Result<()> {
         self.wait("webhook", words)?;
         let mail = self.wait("mail", words)?;

@@ -1,4 +1,4 @@
-//! Data that a new machine has not copied yet.
+//! Tests that `hearth status` reports data that has not yet been replicated to a new machine.
 //!
 //! Covers: monitor-core, monitor-probe, flaredb-pd, plasmavmc-server::health
 
@@ -25,7 +25,7 @@ fn status_warns_until_a_new_machine_has_the_regions_and_images() -> Result<()> {
         let image = import.arg(source).ok()?.json()?;
         expect(status, &[])?;
 
-        // Neither a damaged image nor a paused region can be copied.
+        // Block replication by corrupting the image and pausing the scheduling of one region.
         let sha256 = image["sha256"].as_str().context("no checksum")?;
         let file = first.data().join("plasmavmc/images").join(sha256);
         let intact = first.data().join("intact");

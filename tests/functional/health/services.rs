@@ -1,4 +1,4 @@
-//! Faults of one machine's services and disk.
+//! Tests that `hearth status` reports faults of one machine's services and disk.
 //!
 //! Covers: monitor-core, monitor-probe, hearth-disk
 
@@ -80,7 +80,7 @@ fn network(platform: &Platform) -> Result<()> {
     platform
         .hearth("vm create lan --image tiny --memory 96MiB")
         .ok()?;
-    let overlap = wait::until_ok("the overlap is named", 120, || {
+    let overlap = wait::until_ok("the overlap is reported", 120, || {
         status()
             .refused()?
             .says(&["critical: network-overlap on node01", "office"])
@@ -94,7 +94,7 @@ fn network(platform: &Platform) -> Result<()> {
 
 fn vms_and_backups(platform: &Platform) -> Result<()> {
     let status = || platform.hearth(STATUS);
-    // A mount of its own, as of a NAS: a plain directory in /tmp is refused.
+    // Make the target a separate mount, like a NAS, because a plain directory in /tmp is rejected.
     let target = platform.sandbox().path().join("target");
     fs::create_dir(&target)?;
     Cmd::new("mount").arg("--bind").arg(&target).arg(&target).ok()?;
@@ -128,7 +128,8 @@ fn vms_and_backups(platform: &Platform) -> Result<()> {
     expect(status, &[]).map(drop)
 }
 
-/// A volume takes all the space, as a guest's writes would.
+/// Fills the disk by growing a volume's file, as a guest's writes would, then recovers by deleting the
+/// volume.
 fn full_disk(platform: &Platform) -> Result<()> {
     let status = || platform.hearth(STATUS);
     platform.hearth("volume create big --size 64MiB --wait").ok()?;

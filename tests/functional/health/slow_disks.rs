@@ -1,4 +1,5 @@
-//! Slow disks are named, and a longer fence timeout keeps HA guests through them.
+//! Tests that slow disks are reported, and that a longer fence timeout keeps HA guests running while disks
+//! are slow.
 //!
 //! Covers: monitor-core, monitor-probe, plasmavmc-guard
 
@@ -10,7 +11,7 @@ use nix::sys::signal::Signal;
 
 use super::receiver::{Background, PYTHON, Receiver};
 
-/// Delays every sync of these processes.
+/// Uses `strace` to delay every `fsync` and `fdatasync` of `processes` until the result is dropped.
 fn slow_down(platform: &Platform, processes: &[&str], delay: &str) -> Result<Background> {
     let mut strace = Cmd::new("strace").words(&format!(
         "-qqf -o /dev/null -e trace=fsync,fdatasync -e inject=fsync,fdatasync:delay_exit={delay}"
@@ -43,7 +44,7 @@ fn slow_disks_are_named_and_an_ha_restart_is_notified() -> Result<()> {
         super::expect(|| platform.hearth(super::STATUS), &[])?;
 
         let slow = slow_down(platform, &["flaredb-2"], "700ms")?;
-        wait::until_ok("the store's disk is named", 120, || {
+        wait::until_ok("the store's disk is reported", 120, || {
             platform
                 .hearth("status")
                 .run()?
@@ -55,7 +56,7 @@ fn slow_disks_are_named_and_an_ha_restart_is_notified() -> Result<()> {
         let began = Instant::now();
         let mut reports = String::new();
         while began.elapsed() < Duration::from_secs(30) {
-            // Writes, so that there are syncs.
+            // Write something, so that Chainfire has to sync.
             platform
                 .hearth("notification silence create --duration 1s")
                 .run()?;
@@ -81,7 +82,7 @@ fn slow_disks_are_named_and_an_ha_restart_is_notified() -> Result<()> {
         println!("after {:.0?}: {}", began.elapsed(), mail?);
         ensure!(
             began.elapsed() > Duration::from_secs(74),
-            "it was restarted while its guard would have let it live"
+            "the VM was restarted before its guard's fence timeout had passed"
         );
         Ok(())
     })

@@ -20,13 +20,13 @@ fn run_in_guest(kernel: &Path) -> Cmd {
     Cmd::new(root().join("images/run-in-guest.sh")).env("HEARTH_GUEST_KERNEL", kernel)
 }
 
-/// Call it outside the sandbox, which reaches no mirror.
+/// Downloads the guest kernel. Must be called outside the sandbox, which cannot reach a package mirror.
 pub(super) fn download_kernel(into: &Path) -> Result<()> {
     run_in_guest(into).limit_s(LIMIT_S).ok().map(drop)
 }
 
 impl Node {
-    /// Boots it on the link of `machines`, whose sandbox ends it.
+    /// Boots the node on the network of `machines`. The node is killed when their sandbox ends.
     pub(super) fn boot(machines: &Machines, kernel: &Path, hardware: &str) -> Result<Self> {
         Cmd::new("ip").words("tuntap add dev kvm0 mode tap").ok()?;
         Cmd::new("ip").words("link set kvm0 master lan up").ok()?;
@@ -61,11 +61,11 @@ impl Node {
         Ok(output)
     }
 
-    /// Prints its console, with the ends of the logs of its kernel, services and guests.
+    /// Prints the node's console output, including the last lines of the kernel, service and guest logs.
     pub(super) fn show_logs(&mut self) {
         let script =
             "dmesg | tail -n 20; find $HEARTH_DATA_DIR -name '*.log' | xargs tail -n 60; echo end of logs";
-        // If the emulator has died, the error below has its last message.
+        // If the emulator has died, the error below includes its last message.
         let _ = self.console.type_line(script);
         match self.console.expect("end of logs", 60) {
             Ok(()) => println!("--- the KVM node\n{}", self.console.text()),

@@ -1,4 +1,4 @@
-//! PCI and USB passthrough, on the emulated node's IOMMU.
+//! Tests PCI and USB passthrough on the emulated node's IOMMU.
 //!
 //! Covers: plasmavmc-hypervisor::passthrough, plasmavmc-vms::devices, plasmavmc-vms::device_mappings,
 //! plasmavmc-store::devices, hearth::device

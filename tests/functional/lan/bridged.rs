@@ -1,4 +1,4 @@
-//! Bridged networks on the machines' only interface, which is also their cluster link.
+//! Tests bridged networks on the machines' only interface, which also carries the cluster traffic.
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpStream};
@@ -79,7 +79,8 @@ pub(super) fn step(lan: &Lan<'_>) -> Result<()> {
     lan.nothing_is_left(&before)
 }
 
-/// A VM of another project, on another node, is no part of the LAN for the default group.
+/// Checks that the default security group does not treat another project's VM, on another node, as part of
+/// the LAN.
 fn projects_are_apart(lan: &Lan<'_>, web: Ipv4Addr) -> Result<()> {
     lan.control.done("project create other")?;
     let create = "--project other vm create rival --image tiny --memory 96MiB --network lan --wait";
@@ -134,7 +135,8 @@ fn vlan(lan: &Lan<'_>) -> Result<()> {
     lan.control.done("bridge delete tagged").map(drop)
 }
 
-/// The move cuts the third machine off, and its agent is killed before it finds out.
+/// Checks that an uplink change is rolled back without the agent. A firewall rule makes moving the address to
+/// the bridge disconnect the third machine, and its agent is killed before it can notice.
 fn a_killed_agent_leaves_the_host_reachable(lan: &Lan<'_>) -> Result<()> {
     let third = lan.machines.get(3)?;
     let firewall =
@@ -161,7 +163,7 @@ fn a_killed_agent_leaves_the_host_reachable(lan: &Lan<'_>) -> Result<()> {
         })
     };
     is_on("hbr-eth0")?;
-    // No new agent comes to its aid.
+    // Suspend the supervisor, so that it cannot start a new agent that would do the rollback.
     send(supervisor, Signal::SIGSTOP);
     send(agent, Signal::SIGKILL);
     let rolled_back = is_on("eth0").and_then(|()| guest::answers_ping(third.address.parse()?, 10));

@@ -1,4 +1,4 @@
-//! Floating IPs, port forwards and load balancers for a client on the LAN.
+//! Tests floating IPs, port forwards and load balancers from a client on the LAN.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -26,11 +26,11 @@ fn echoes(mut stream: &TcpStream) -> Result<()> {
     let mut answer = [0; 5];
     stream.write_all(b"ping\n")?;
     stream.read_exact(&mut answer)?;
-    ensure!(&answer == b"ping\n", "another answer: {answer:?}");
+    ensure!(&answer == b"ping\n", "unexpected reply: {answer:?}");
     Ok(())
 }
 
-/// Live-migrates a VM while the connection is in use.
+/// Live-migrates a VM while sending echo requests on `stream`, and checks that the connection survives.
 fn migrate(lan: &Lan<'_>, vm: &str, node: &str, stream: &TcpStream) -> Result<()> {
     let mut migration = lan
         .control
@@ -99,7 +99,7 @@ pub(super) fn step(lan: &Lan<'_>) -> Result<()> {
     has_health(lan, ["healthy", "healthy"])?;
     reaches(BALANCER, "shared")?;
     reaches(BALANCER, "private")?;
-    // A paused guest answers nothing, which takes longest to notice.
+    // A paused guest does not respond at all, which is the slowest failure to detect.
     done("vm pause private --wait")?;
     let paused = Instant::now();
     has_health(lan, ["unhealthy", "healthy"])?;
@@ -122,11 +122,12 @@ pub(super) fn step(lan: &Lan<'_>) -> Result<()> {
     lan.nothing_is_left(&before)
 }
 
-/// Cuts the power of `node03`, which has a load balancer and an HA VM with a floating IP.
+/// Cuts the power of `node03`, which hosts a load balancer and an HA VM with a floating IP, and checks that
+/// both fail over.
 pub(super) fn failover(lan: &Lan<'_>) -> Result<()> {
     let done = |words: &str| lan.control.done(words).map(drop);
     done(POOL)?;
-    // A drained node gets no load balancer.
+    // Drain the other nodes, so that the load balancer is placed on `node03`.
     for node in ["node01", "node02"] {
         done(&format!("node drain {node}"))?;
     }
@@ -147,7 +148,8 @@ pub(super) fn failover(lan: &Lan<'_>) -> Result<()> {
     guest::answers_echo(floating, 120)?;
     has_health(lan, ["healthy", "healthy"])?;
 
-    // The machine's kernel outlives its processes here, so it loses its link as well.
+    // A simulated power cut kills only processes. The network namespace would keep responding, so take its
+    // link down too.
     let machine = lan.machines.get(3)?;
     machine.cut_power(lan.machines)?;
     machine.run("ip").words("link set eth0 down").ok()?;

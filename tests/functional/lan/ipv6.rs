@@ -1,4 +1,5 @@
-//! IPv6 between machines, in the shared and in a private network, through a live migration.
+//! Tests IPv6 between guests on different machines, in the shared network and in a private one, before and
+//! after a live migration.
 
 use anyhow::Result;
 use hearth_tests::lan::Lan;

@@ -1,4 +1,4 @@
-//! VMs that the LAN can reach: real guests on three machines, next to a DHCP server.
+//! Tests that VMs are reachable from the LAN, with real guests on three machines and a DHCP server.
 //!
 //! The steps share one cluster. `HEARTH_TEST_STEPS=bridged,overlay` runs only those.
 //!
@@ -16,7 +16,7 @@ use hearth_tests::lan::Lan;
 
 type Step = fn(&Lan<'_>) -> Result<()>;
 
-/// Each step deletes what it creates. One that cuts a machine's power goes last.
+/// Each step deletes what it creates. A step that cuts a machine's power must come last.
 const STEPS: &[(&str, Step)] = &[
     ("ipv6", ipv6::step),
     ("bridged", bridged::step),
@@ -26,7 +26,7 @@ const STEPS: &[(&str, Step)] = &[
     ("failover", edge::failover),
 ];
 
-/// More words for `hearth up`.
+/// Extra arguments for `hearth up`.
 const UP: &str = "--guest-network6 fd77::/64";
 
 #[test]

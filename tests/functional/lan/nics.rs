@@ -1,4 +1,5 @@
-//! Secondary NICs across machines: a virtual IP and a pod range, through live migration and a reboot.
+//! Tests secondary NICs across machines: a virtual IP and a pod range must work after a live migration and a
+//! reboot.
 
 use anyhow::{Result, ensure};
 use hearth_tests::guest::Console;
@@ -32,7 +33,8 @@ pub(super) fn step(lan: &Lan<'_>) -> Result<()> {
 
     drop(two);
     done("vm migrate two --to node03 --wait")?;
-    // Its shell is still open, and the new node has no console history with a login prompt.
+    // Do not log in again: the guest's shell is still open, and the new node's console history has no login
+    // prompt.
     let mut two = Console::open(lan.control.hearth("vm console two"))?;
     prints(&mut two, "ip address show eth1", "10.30.0.6/")?;
     reaches_all(&mut one)?;

@@ -1,4 +1,5 @@
-//! Real guests reach each other by unicast tunnels, on a LAN that passes neither multicast nor their own addresses.
+//! Tests that real guests reach each other through unicast tunnels on a LAN that drops multicast and packets
+//! with guest source addresses.
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::Cmd;
@@ -9,7 +10,7 @@ use crate::functional::networking::prints;
 const SWITCH: &str = "table bridge switch { chain forward { type filter hook forward priority 0;
                       ip daddr 224.0.0.0/4 drop; ip saddr 10.77.0.0/16 drop; }; }";
 
-/// The tiny image configures only `eth0` by itself.
+/// User data that configures `eth1`, because the tiny image configures only `eth0`.
 const SECOND_NIC: &str = "#!/bin/sh\nip link set eth1 up\nudhcpc -i eth1 -s /etc/udhcpc\n";
 
 pub(super) fn step(lan: &Lan<'_>) -> Result<()> {
@@ -46,7 +47,7 @@ pub(super) fn step(lan: &Lan<'_>) -> Result<()> {
     };
     reaches_far()?;
 
-    // The cluster link becomes a bridge under the running guests.
+    // Move the cluster link into a bridge while the guests are running.
     lan.control.done("bridge create lan --uplink eth0")?;
     reaches_far().context("with the uplink in a bridge")?;
     lan.control.done("bridge delete lan")?;

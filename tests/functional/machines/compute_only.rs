@@ -1,4 +1,5 @@
-//! A compute-only node joins, runs a VM, is upgraded and is lost, and never holds a cluster secret or a vote.
+//! Tests that a compute-only node can join, run a VM, be upgraded and be lost without ever holding a cluster
+//! secret or a Raft vote.
 //!
 //! Covers: kindling-server, kindling-client, hearth-node, plasmavmc-hub, hearth::join, hearth::node, hearth::upgrade
 
@@ -18,7 +19,7 @@ use serde_json::{Value, json};
 
 use super::{etcdctl, token};
 
-/// Ends like the name of a process.
+/// The node's name. It deliberately ends in `-1`, like the name of a process.
 const NAME: &str = "rack-b-1";
 
 #[test]
@@ -154,11 +155,12 @@ fn runs_a_vm(control: &Machine) -> Result<()> {
     })
 }
 
-/// The contents of every file below `directory`, except the sparse disk images.
+/// Calls `check` with the contents of every file below `directory` that is smaller than 1 MiB, which excludes
+/// the sparse disk images.
 fn visit(directory: &Path, check: &mut impl FnMut(&Path, &[u8]) -> Result<()>) -> Result<()> {
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
-        // Running processes replace files meanwhile.
+        // Running processes may replace a file during the walk.
         let Ok(metadata) = entry.metadata() else { continue };
         if metadata.is_dir() {
             visit(&entry.path(), check)?;
@@ -205,7 +207,7 @@ fn holds_no_secret(control: &Machine, compute: &Machine) -> Result<()> {
     Ok(())
 }
 
-/// Adds the relay's certificate to a command of `curl` or `etcdctl`.
+/// Adds the relay's certificate to a `curl` or `etcdctl` command.
 fn as_node(compute: &Machine, command: Cmd) -> Cmd {
     let files = [
         ("--cacert", "ca.crt"),
@@ -217,7 +219,8 @@ fn as_node(compute: &Machine, command: Cmd) -> Cmd {
     })
 }
 
-/// The HTTP status of a GET with the node's certificate; `000` if the connection is refused.
+/// Sends a GET request with the node's certificate and returns the HTTP status, or `000` if the connection is
+/// refused.
 fn ask(compute: &Machine, at: &Machine, port_and_path: &str) -> Result<String> {
     let curl = as_node(compute, compute.run("curl")).words("-s --max-time 10 -o /dev/null -w %{http_code}");
     Ok(curl

@@ -1,4 +1,4 @@
-//! A cluster rolls back only to the previous release, and only until its upgrade is finalized.
+//! Tests that a cluster can roll back only to the previous release, and only until its upgrade is finalized.
 //!
 //! Covers: feature-tables, kindling-server::release, iam-app::feature_level, iam-client::feature_level, hearth::upgrade
 
@@ -9,7 +9,8 @@ use anyhow::{Result, ensure};
 use hearth_tests::machines::{Machine, Machines};
 use hearth_tests::{Cmd, Need, light_image, store, wait};
 
-/// Stand-ins for builds, by how they respond to `hearthd formats`.
+/// IDs of fake releases. Each is a script in `SCRIPTS` that responds to `hearthd formats` like a build of
+/// that age.
 const OLDER: &str = "1111111111111111";
 const PREVIOUS: &str = "2222222222222222";
 const SCRIPTS: [(&str, &str); 2] = [(OLDER, "exit 2"), (PREVIOUS, "echo vm-settings")];
@@ -33,7 +34,7 @@ fn finalizing_waits_for_every_process_and_ends_rollbacks() -> Result<()> {
         let rollback = |release: &str| node.hearth(&format!("cluster rollback --to {release}"));
         let before = node.pid("plasmavmc")?;
 
-        // A new cluster starts at the newest level.
+        // A new cluster starts at the newest feature level.
         rollback(PREVIOUS)
             .refused()?
             .says(&["feature-level", "restore a cluster backup"])?;
@@ -42,7 +43,8 @@ fn finalizing_waits_for_every_process_and_ends_rollbacks() -> Result<()> {
             .refused()?
             .says(&["cannot run release"])?;
 
-        // An upgraded cluster has no level, and here one process that has not been upgraded.
+        // Imitate a freshly upgraded cluster, which has no feature level. One process then reports an old
+        // build.
         etcdctl(node).words(&format!("del {LEVEL_KEY}")).ok()?;
         rollback(PREVIOUS).words("--dry-run").ok()?.says(&["can read"])?;
         rollback(OLDER).refused()?.says(&["unsupported-release"])?;
@@ -79,7 +81,7 @@ fn reports(node: &Machine, finding: &str) -> Result<()> {
     })
 }
 
-/// Sends the report of a process of the previous release, which names no feature level.
+/// Sends Aegis a report as a process of the previous release would, without a feature level.
 fn report_old_build(node: &Machine) -> Result<()> {
     let curl = node
         .run("curl")
@@ -97,7 +99,7 @@ fn etcdctl(node: &Machine) -> Cmd {
     )
 }
 
-/// curl and etcdctl have the same flags for certificates.
+/// Adds the operator's certificate to a `curl` or `etcdctl` command. Both use the same flags.
 fn as_operator(command: Cmd, node: &Machine) -> Cmd {
     let pki = node.data().join("pki");
     command

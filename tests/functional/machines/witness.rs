@@ -1,4 +1,4 @@
-//! Two machines and a witness survive the loss of any one of the three.
+//! Tests that a cluster of two machines and a witness survives the loss of any one of the three.
 //!
 //! Covers: kindling-server, hearth-node, hearth::join
 
@@ -36,7 +36,7 @@ fn two_machines_and_a_witness_survive_the_loss_of_any_one() -> Result<()> {
         }
         is_one_database(first)?;
         ensure!(witness.pid("plasmavmc").is_err() && witness.pid("agent-small").is_err());
-        // Its Aegis asks the services of the other machines.
+        // The witness's Aegis must query the other machines' services to learn that the project is not empty.
         first.done("project create shop")?;
         first.done("--project shop quota show")?;
         first.done("--project shop network create inner --subnet 10.60.0.0/24")?;

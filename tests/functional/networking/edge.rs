@@ -1,4 +1,4 @@
-//! A floating IP, a port forward and a load balancer, reached from the node itself.
+//! Tests a floating IP, a port forward and a load balancer from the node itself.
 
 use std::io::{BufRead, BufReader};
 use std::net::TcpStream;
@@ -10,11 +10,11 @@ use serde_json::json;
 
 use super::Guests;
 
-/// Starts a service on TCP port 80 that prints the guest's name.
+/// Guest command that starts a service on TCP port 80 which replies with the guest's host name.
 pub(crate) const SERVE_NAME: &str = "(nc -ll -p 80 -e /bin/hostname & echo $! >/tmp/name.pid)";
 pub(crate) const STOP_SERVING: &str = "kill $(cat /tmp/name.pid)";
 
-/// The name of the guest that answers at `address`.
+/// Returns the host name of the guest that responds at `address`.
 pub(crate) fn name_at(address: &str) -> Result<String> {
     let limit = Duration::from_secs(2);
     let stream = TcpStream::connect_timeout(&address.parse()?, limit)?;

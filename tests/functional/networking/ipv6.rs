@@ -1,4 +1,4 @@
-//! Dual stack in the shared network, and traces that agree with the guests' pings.
+//! Tests dual stack in the shared network, and that `hearth network trace` agrees with real pings.
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::Cmd;
@@ -7,12 +7,12 @@ use hearth_tests::guest::{Console, dig};
 use super::nics::ping;
 use super::{Guests, prints};
 
-/// Gives `eth0` of a tiny guest, which has no DHCPv6 client, its IPv6 address. Returns that address.
+/// Assigns a tiny guest's IPv6 address to `eth0` and returns it. The tiny image has no DHCPv6 client.
 pub(crate) fn configure(console: &mut Console, vm: &serde_json::Value) -> Result<String> {
     let address = vm["nics"][0]["ipv6_address"]
         .as_str()
         .context("the VM has no IPv6 address")?;
-    // The image's DHCP script removes the link-local address.
+    // Toggle IPv6 to regenerate the link-local address, which the image's DHCP script removes.
     console.run("for off in 1 0; do echo $off >/proc/sys/net/ipv6/conf/eth0/disable_ipv6; done")?;
     console.run("ip addr add $(wget -qO- http://169.254.169.254/latest/meta-data/ipv6)/128 dev eth0")?;
     prints(console, "ip -6 address", address)?;

@@ -1,4 +1,4 @@
-//! Networking on one node, and then volumes and a rescue, with two real guests that all steps share.
+//! Tests networking, volumes and VM rescue on one node. All steps share two real guests.
 //!
 //! Covers: plasmavmc-networks, plasmavmc-dns, plasmavmc-agent::net, plasmavmc-vms::nic, plasmavmc-store::edge,
 //! plasmavmc-store::network, plasmavmc-store::port, plasmavmc-store::security, hearth::network, hearth::edge,
@@ -34,14 +34,14 @@ const SETUP: [&str; 3] = [
     "vm create b --image tiny --memory 96MiB --restart never --wait",
 ];
 
-/// The host's addresses, routes, routing rules, queues and nftables tables.
+/// Returns the host's addresses, routes, routing rules, queueing disciplines and nftables tables.
 fn host_network() -> Result<String> {
     let script =
         "ip -br address | sort; ip route show table all | sort; ip rule; tc qdisc; nft list tables | sort";
     Ok(Cmd::new("sh").arg("-ec").arg(script).ok()?.stdout)
 }
 
-/// Waits until a guest's shell prints `expected` for `line`.
+/// Runs `line` in a guest's shell until its output contains `expected`.
 pub(crate) fn prints(console: &mut Console, line: &str, expected: &str) -> Result<()> {
     wait::until_ok(&format!("`{line}` prints `{expected}`"), 60, || {
         let printed = console.run(line)?;

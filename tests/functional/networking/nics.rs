@@ -1,15 +1,16 @@
-//! Secondary NICs: from the start and hot-plugged, with DHCP, DNS, security groups, a virtual IP and rate limits.
+//! Tests secondary NICs, both present at boot and hot-plugged, with DHCP, DNS, security groups, a virtual IP
+//! and rate limits.
 
 use anyhow::{Result, ensure};
 use hearth_tests::Cmd;
 
 use super::{Guests, prints};
 
-/// Configures `eth1` by DHCP, and prints the address, MTU and router that it was offered.
+/// Guest command that configures `eth1` by DHCP and prints the offered address, MTU and router.
 pub(crate) const DHCP: &str = "printf '#!/bin/sh\\n[ $1 = bound ] || exit 0\\nip addr add $ip/$mask dev eth1\\necho got $ip/$mtu/$router/\\n' \
     >/tmp/d; chmod +x /tmp/d; ip link set eth1 up && udhcpc -i eth1 -O mtu -nq -t 3 -T 1 -s /tmp/d";
 
-/// A line that prints `up-0` if the address answers, and `up-1` if not.
+/// Returns a shell command that prints `up-0` if `address` responds to a ping, and `up-1` otherwise.
 pub(crate) fn ping(address: &str) -> String {
     format!("ping -c 1 -W 1 {address} >/dev/null; echo up-$?")
 }
@@ -53,7 +54,7 @@ pub(super) fn step(guests: &mut Guests<'_>) -> Result<()> {
 
     done("vm nic remove b 1")?;
     prints(b, "ls /sys/class/net | xargs", "eth0 lo")?;
-    // Its addresses and its index are free again.
+    // The removed NIC's addresses and index can be reused.
     done("vm nic add b --network back --address 10.20.0.100 --ingress-limit 10Mbit --egress-limit 10Mbit")?;
     prints(b, DHCP, "got 10.20.0.100/1400//")?;
     prints(a, &ping("10.20.0.100"), "up-0")

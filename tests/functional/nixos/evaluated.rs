@@ -1,4 +1,5 @@
-//! The machines, evaluated against a full checkout of nixpkgs, and what evaluation yields, run for real.
+//! Evaluates the NixOS machines against a full checkout of nixpkgs, and runs the resulting firewall rules and
+//! scripts.
 //!
 //! Covers: nix/
 
@@ -12,7 +13,8 @@ use serde_json::{Value, json};
 
 use super::{instantiate, object, text};
 
-/// The checkouts of nixpkgs and disko, or `None` with the skip reported.
+/// Returns the paths of the nixpkgs and disko checkouts. If they are missing, reports the test as unsupported
+/// and returns `None`.
 fn checkouts() -> Option<(String, String)> {
     let both = std::env::var("HEARTH_NIXPKGS")
         .ok()
@@ -97,7 +99,7 @@ fn a_guest_behind_the_firewall_gets_its_address_metadata_and_dns() -> Result<()>
         return Ok(());
     };
     let firewall = evaluate(&checkouts, "firewall")?;
-    // Some kernels refuse this lookup in an empty set, which matches nothing.
+    // Some kernels reject this lookup in an empty set. The rule matches nothing, so it can be removed.
     let rules = firewall
         .as_str()
         .unwrap_or_default()
@@ -130,7 +132,8 @@ fn a_guest_behind_the_firewall_gets_its_address_metadata_and_dns() -> Result<()>
     })
 }
 
-/// Nothing is copied to the Nix store, so disko's helper comes from its checkout.
+/// Returns a disko script with the helper's path pointed at the disko checkout, because evaluation copies
+/// nothing to the Nix store.
 fn disko_script(checkouts: &(String, String), attribute: &str) -> Result<String> {
     let script = evaluate(checkouts, attribute)?;
     let script = script.as_str().unwrap_or_default();
@@ -220,7 +223,7 @@ fn disko_and_nixos_install_use_the_right_disk_and_an_erase_leaves_nothing() -> R
         .map(drop)
 }
 
-/// Needs no nixpkgs: the files only have the names and the script that `nix build ./nix#netboot` gives.
+/// This test needs no nixpkgs: a stub stands in for the output of `nix build ./nix#netboot`.
 #[test]
 fn the_launch_network_serves_a_built_image() -> Result<()> {
     let needs = [

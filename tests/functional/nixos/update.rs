@@ -1,4 +1,4 @@
-//! The rollout, the trial boot and the update gate, on a machine that is a directory.
+//! Tests the rollout, the trial boot and the update gate against a machine that is simulated by a directory.
 //!
 //! Covers: nix/update/
 

@@ -1,4 +1,4 @@
-//! OS updates of bare-metal nodes.
+//! Tests OS updates of bare-metal nodes.
 //!
 //! Covers: kindling-server::release, hearth::upgrade, hearth::metal_os
 
@@ -89,7 +89,7 @@ fn a_node_falls_back_from_a_power_cut_and_a_broken_image_and_keeps_its_vm() -> R
         ensure!(running()? == before);
         reached("fell back from a power cut");
 
-        // The other boot loader from here on.
+        // Switch to UEFI, so that the remaining steps test the other boot loader.
         ssh.command("hearth down && sync").ok()?;
         metal.firmware = Firmware::UefiWithNvram;
         metal.switch_on(&["DISK"])?;
@@ -123,7 +123,7 @@ fn a_node_falls_back_from_a_power_cut_and_a_broken_image_and_keeps_its_vm() -> R
 
 const ROOT_DISK: &str = "/var/lib/hearth/agent-node07/vms/*/disk.qcow2";
 
-/// Leaves a node that boots from its disk, with a VM that cannot leave it.
+/// Installs a node that boots from its own disk, and starts a VM on it that has no other node to move to.
 fn install(ssh: &Ssh<'_>, metal: &mut Metal, guest: &Path) -> Result<()> {
     let first = ssh.from;
     fs::File::create(metal.disk("DISK")?)?.set_len(20 << 30)?;
@@ -141,7 +141,7 @@ fn install(ssh: &Ssh<'_>, metal: &mut Metal, guest: &Path) -> Result<()> {
     );
     metal.switch_on(&["DISK"])?;
     metal.until_says("hearth: node07 runs")?;
-    // 2da93797 says so before its agent has registered.
+    // Release 2da93797 prints that line before its agent has registered.
     metal.until("the node is ready", || {
         Ok(first.done("-o json node list")?.json()?[1]["state"] == "ready")
     })?;
@@ -160,7 +160,8 @@ fn install(ssh: &Ssh<'_>, metal: &mut Metal, guest: &Path) -> Result<()> {
     first.done("vm start web --wait").map(drop)
 }
 
-/// The same system under two other names, and one without an init.
+/// Builds three update images: two copies of the installed system with different checksums, and one without
+/// an init program.
 fn next_images(files: &Path, directory: &Path) -> Result<[PathBuf; 3]> {
     let script = r#"cp -r "$0" good; cp -r good later; mkdir broken; cp good/kernel good/initrd broken
         mkdir empty; cd empty; mkdir -p bin etc lib lib64 sbin usr/bin; touch sbin/hearth-os usr/bin/qemu-system-x86_64
@@ -171,7 +172,7 @@ fn next_images(files: &Path, directory: &Path) -> Result<[PathBuf; 3]> {
         .arg(files)
         .dir(directory)
         .ok()?;
-    // The time stamp in gzip's header.
+    // Change the timestamp in the gzip header, so that each copy counts as a different image.
     for (name, time) in [("good", 1), ("later", 2)] {
         fs::File::options()
             .write(true)

@@ -1,4 +1,4 @@
-//! From `apt-get install` to the README's commands, on a minimal Debian under systemd.
+//! Installs the package with `apt-get` on a minimal Debian under systemd, and runs the README's commands.
 
 use std::path::Path;
 use std::time::Instant;
@@ -7,7 +7,7 @@ use anyhow::Result;
 use hearth_tests::booted::Booted;
 use hearth_tests::{Cmd, Sandbox, root};
 
-/// Adds the repository, after apt has refused it with a changed index.
+/// Adds the repository, after checking that apt rejects it when its signed index is tampered with.
 const ADD_REPOSITORY: &str = r#"
 if command -v cc || command -v qemu-img; then exit 1; fi
 cp /mnt/release/hearth-archive-keyring.gpg /etc/apt/keyrings/

@@ -1,4 +1,4 @@
-//! The files of a release, used as docs/guides/downloads.md says.
+//! Installs and uses the files of a release as described in docs/guides/downloads.md.
 //!
 //! Covers: packaging/
 
@@ -13,7 +13,8 @@ fn script(name: &str) -> Cmd {
     Cmd::new(root().join("tests/functional/release").join(name)).limit_s(3600)
 }
 
-/// A sandbox takes the network from its thread for good.
+/// Runs `work` on its own thread, because entering a sandbox permanently cuts the calling thread off from the
+/// network.
 fn in_thread(work: impl FnOnce() -> Result<()> + Send) -> Result<()> {
     std::thread::scope(|scope| scope.spawn(work).join())
         .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
@@ -48,7 +49,8 @@ fn a_release_installs_on_clean_systems() -> Result<()> {
     Ok(())
 }
 
-/// `HEARTH_TEST_RELEASE` names files that are already built.
+/// Builds a signed release and returns its directory. If `HEARTH_TEST_RELEASE` names a prebuilt release,
+/// returns that instead.
 fn build(scratch: &Path) -> Result<PathBuf> {
     if let Some(files) = std::env::var_os("HEARTH_TEST_RELEASE") {
         return Ok(root().join(files));

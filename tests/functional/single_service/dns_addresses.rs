@@ -1,4 +1,5 @@
-//! FlashDNS on a host with several addresses, among Knot and BIND. All addresses exist only in the test's network namespace.
+//! Tests FlashDNS on a host with several addresses, with Knot and BIND as peers. All addresses exist only in
+//! the test's network namespace.
 //!
 //! Covers: flashdns-nameserver, flashdns-server, hearth::dns
 
@@ -21,7 +22,8 @@ const SERVICE: &str = "192.0.2.53";
 const KNOT: &str = "192.0.2.1";
 const BIND: &str = "192.0.2.2";
 
-/// A secondary of FlashDNS's catalog, and the primary of another one. Only `legacy.test` is open to the host's first address.
+/// Configures Knot as a secondary of FlashDNS's catalog and as the primary of another catalog. Only
+/// `legacy.test` may be transferred to the host's first address.
 const KNOT_CONF: &str = "
 server:
   listen: 192.0.2.1@53
@@ -78,7 +80,7 @@ zone:
     acl: host
 ";
 
-/// A secondary of FlashDNS's catalog, and of a zone that FlashDNS has from Knot.
+/// Configures BIND as a secondary of FlashDNS's catalog and of a zone that FlashDNS transfers from Knot.
 const BIND_CONF: &str = r#"
 options {
   directory "DIR"; listen-on { 192.0.2.2; }; listen-on-v6 { none; }; pid-file none; session-keyfile none;
@@ -119,7 +121,8 @@ impl Drop for Peer {
     }
 }
 
-/// Adds an address that the routing table reaches from [`HOST`], as it would another machine.
+/// Adds a local address and routes it with [`HOST`] as the source address, as if it belonged to another
+/// machine.
 fn add_address(address: &str) -> Result<()> {
     Cmd::new("ip")
         .words(&format!("address add {address}/32 dev lo"))
@@ -180,7 +183,7 @@ fn knot_and_bind_follow_a_catalog_from_the_service_address() -> Result<()> {
         )?;
         let _bind = Peer::start(platform, "named", "-g -4 -n 1 -c", BIND_CONF)?;
 
-        // The refresh interval is an hour, so each step needs a NOTIFY.
+        // The refresh interval is an hour, so each change arrives in time only through a NOTIFY.
         let both = |query: &str, wanted: &str| {
             [KNOT, BIND]
                 .iter()
@@ -285,7 +288,7 @@ fn wildcard_and_absent_addresses_are_served() -> Result<()> {
         platform
             .hearth("dns record add shop.test www A 198.51.100.1")
             .ok()?;
-        // dig ignores a response from another address.
+        // dig ignores a response from a different source address, so this checks the response's source.
         for (server, client) in [(SERVICE, HOST), (HOST, SERVICE), ("2001:db8::53", "2001:db8::10")] {
             for transport in ["+notcp", "+tcp"] {
                 answers(
@@ -296,7 +299,7 @@ fn wildcard_and_absent_addresses_are_served() -> Result<()> {
             }
         }
         answers(SERVICE, "-p 444 +https www.shop.test", "198.51.100.1")?;
-        // A forwarded query is answered outside its batch.
+        // The response to a forwarded query takes a separate path, outside the batch that received the query.
         ensure!(dig(SERVICE, "-p 5300 +time=30 +tries=1 foreign.test")?.contains("SERVFAIL"));
         batches_keep_their_sources()?;
 
@@ -315,6 +318,8 @@ fn wildcard_and_absent_addresses_are_served() -> Result<()> {
     })
 }
 
+/// Sends a burst of queries to several addresses, and checks that each response comes from the address that
+/// was queried.
 fn batches_keep_their_sources() -> Result<()> {
     let socket = UdpSocket::bind((KNOT, 0))?;
     let servers = [HOST, HOST, SERVICE, SERVICE, BIND];

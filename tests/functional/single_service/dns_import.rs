@@ -1,4 +1,4 @@
-//! `hearth dns zone import`, from files and from BIND.
+//! Tests `hearth dns zone import`, from zone files and by transfer from BIND.
 
 use std::{fs, path::Path, process::Stdio};
 
@@ -58,7 +58,7 @@ pub(super) fn a_zone_moves_in(platform: &Platform) -> Result<()> {
     transferred
 }
 
-/// What BIND sends for the files equals what was imported from them.
+/// Checks that a transfer from BIND yields the same records as importing its zone files did.
 fn transfer(platform: &Platform, directory: &Path) -> Result<()> {
     let command = "-o json dns zone import example.net --axfr 127.0.0.1:5454";
     let signed = || {

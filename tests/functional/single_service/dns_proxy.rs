@@ -1,4 +1,4 @@
-//! FlashDNS behind a dnsdist on the same machine.
+//! Tests FlashDNS behind dnsdist on the same machine.
 
 use std::process::Stdio;
 
@@ -7,7 +7,7 @@ use hearth_tests::{Cmd, Platform, wait};
 
 use super::{ZONE, resolves};
 
-/// Port 5301 forwards plainly, and 5302 with the PROXY protocol.
+/// The dnsdist configuration. Port 5301 forwards without the PROXY protocol, and port 5302 with it.
 const CONFIGURATION: &str = r#"setSecurityPollSuffix("")
 addLocal("127.0.0.1:5301")
 addLocal("127.0.0.1:5302")
@@ -56,7 +56,7 @@ fn check(platform: &Platform) -> Result<()> {
                 .map(drop)
         })?;
         from("127.0.0.9", "foreign.test")?.says(&["REFUSED"])?;
-        // Forwarded, to an upstream that does not exist.
+        // This client may recurse. The query is forwarded and fails, because the upstream does not exist.
         from("127.0.0.2", "foreign.test")?.says(&["SERVFAIL"])?;
     }
     Ok(())

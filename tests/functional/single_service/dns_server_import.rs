@@ -1,4 +1,4 @@
-//! `hearth dns import-server`, from a running BIND and a running PowerDNS.
+//! Tests `hearth dns import-server` against a running BIND and a running PowerDNS.
 //!
 //! Covers: flashdns-server, flashdns-core, flashdns-client, hearth::dns
 
@@ -61,7 +61,7 @@ impl Test<'_> {
         ))
     }
 
-    /// The result for each zone, on one line.
+    /// Runs the import and summarizes each zone's result on one line, such as `copy.created shop.failed`.
     fn import(&self, words: &str) -> Result<String> {
         let output = self
             .platform
@@ -114,7 +114,7 @@ fn serial(port: u16, zone: &str) -> Result<u32> {
         .parse()?)
 }
 
-/// A resolver that trusts the old server's key validates the new server's answers.
+/// Checks that a resolver that trusts the old server's DNSSEC key validates FlashDNS's responses.
 fn validates(test: &Test<'_>, zone: &str, dnskey: &str) -> Result<()> {
     let key = dnskey
         .trim()
@@ -225,10 +225,10 @@ fn from_bind(test: &Test<'_>) -> Result<()> {
     wait_for(FLASHDNS, "www.copy.test TXT")?;
     ensure!(transfers("xfr", "plain.test")? && transfers("xfr", "copy.test")?);
 
-    // BIND writes its zone files when it stops, and keeps the journals.
+    // BIND writes its zone files when it stops, but leaves the journals in place.
     Cmd::new("kill").arg(named.0.id().to_string()).ok()?;
     named.0.wait()?;
-    // As `rndc sync -clean` does.
+    // Remove the journal, as `rndc sync -clean` would.
     fs::remove_file(test.directory.join("signed.signed.jnl"))?;
     let dump = test
         .command("named-compilezone", "-q -f raw -o - signed.test signed.signed")

@@ -1,4 +1,5 @@
-//! Names, values and files as people type and save them.
+//! Tests how the DNS commands handle typical user input: Unicode names, TTLs with units, pasted URLs, and
+//! files with a BOM or in UTF-16.
 
 use anyhow::{Result, ensure};
 use hearth_tests::Platform;

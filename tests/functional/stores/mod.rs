@@ -1,4 +1,4 @@
-//! The data of Chainfire and FlareDB outlasts late mounts, full disks and the removal of machines.
+//! Tests that the data of Chainfire and FlareDB survives late mounts, full disks and the removal of machines.
 
 mod one_node;
 mod removal;

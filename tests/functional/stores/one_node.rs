@@ -1,4 +1,4 @@
-//! A node that has the only copy of everything.
+//! Tests a single node, which holds the only copy of all data.
 //!
 //! Covers: flaredb-pd, flaredb-server, hearth-node, hearthd::stored, hearth::missing_data, hearth::db_recover,
 //! hearth::db, hearth::backups
@@ -21,7 +21,7 @@ fn missing_data_is_reported_and_never_created_again() -> Result<()> {
         platform.up("--nodes 1 --no-first-vm")?;
         platform.hearth("db put DEFAULT k kept").ok()?;
         platform.hearth("down").ok()?;
-        // Earlier releases have no such records.
+        // Imitate an earlier release, which did not record its stores in this directory.
         let _ = fs::remove_dir_all(data.join("conf/.stores"));
 
         fs::rename(data.join("chainfire-1"), &aside)?;
@@ -30,7 +30,7 @@ fn missing_data_is_reported_and_never_created_again() -> Result<()> {
             .up_command("")
             .refused()?
             .says(&["critical: data-missing", "chainfire-1 is missing"])?;
-        wait::until_ok("the member waits", 60, || {
+        wait::until_ok("the Chainfire member waits for its data", 60, || {
             platform
                 .hearth("logs chainfire-1 -n 1")
                 .ok()?
@@ -41,7 +41,7 @@ fn missing_data_is_reported_and_never_created_again() -> Result<()> {
             .hearth("status")
             .refused()?
             .says(&["critical: data-missing"])?;
-        // This fails unless the directory is still empty.
+        // The rename fails unless Chainfire has left the directory empty.
         fs::rename(&aside, data.join("chainfire-1"))?;
         platform.is_healthy(120)?;
         platform.hearth("db get DEFAULT k").ok()?.says(&["kept"])?;

@@ -1,4 +1,4 @@
-//! `hearth node remove` and FlareDB.
+//! Tests that `hearth node remove` preserves FlareDB's data and replication.
 //!
 //! Covers: flaredb-pd, flaredb-core, kindling-server, hearth::node_remove
 
@@ -15,7 +15,7 @@ use crate::functional::machines::token;
 
 const MODES: [&str; 2] = ["raw", "txn"];
 
-/// A first machine with keys. None of the machines runs guests.
+/// Starts the first machine without the compute role, and writes a key in each of `MODES`.
 fn start(first: &Machine) -> Result<()> {
     first
         .hearth(&format!("up --only control-plane --address {}", first.address))
@@ -35,7 +35,8 @@ fn join(machine: &Machine, name: &str, at: &Machine) -> Result<()> {
         .map(drop)
 }
 
-/// Waits until there are so many stores, each with every region, and checks the keys and the cluster's health.
+/// Waits until the cluster is healthy and has exactly `store_count` stores, each with every region. Then
+/// checks the keys.
 fn is_whole(on: &Machine, stores: usize) -> Result<()> {
     wait::until_ok(&format!("every region is on {stores} stores"), 120, || {
         let status = on.hearth("-o json db status").ok()?.json()?;
@@ -100,7 +101,7 @@ fn remove_during_a_stall(process: &str, stall: Duration) -> Result<()> {
                 thread::sleep(stall);
                 pids.iter().for_each(|pid| send(*pid, Signal::SIGCONT));
             });
-            // By then, a silent store counts as down.
+            // After this delay, an unresponsive store is considered down.
             thread::sleep(Duration::from_secs(6));
             first.done("--idempotency-key removal node remove node02")
         })?;
@@ -114,7 +115,7 @@ fn a_removal_waits_for_a_store_that_is_briefly_silent() -> Result<()> {
     remove_during_a_stall("flaredb-1", Duration::from_secs(11))
 }
 
-/// The first request fails after 20 s, when its access token has expired.
+/// The first request fails after 20 s, by which time its access token has expired.
 #[test]
 fn a_removal_outlasts_an_outage_of_the_placement_driver_and_its_access_token() -> Result<()> {
     remove_during_a_stall("flaredb-pd", Duration::from_secs(40))
@@ -143,7 +144,7 @@ fn live_and_dead_machines_are_removed_and_one_rejoins() -> Result<()> {
             third.hearth("reset --yes").ok()?;
             is_whole(first, 2)?;
         }
-        // Scripts for earlier releases go on with this.
+        // Scripts written for earlier releases run this command after a removal, so it must still succeed.
         first.done("db recover --store flaredb-1-node03 --yes")?;
 
         second.cut_power(machines)?;

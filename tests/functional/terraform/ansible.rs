@@ -1,4 +1,4 @@
-//! `hearth inventory` as Ansible's inventory script.
+//! Tests `hearth inventory` as an Ansible inventory script.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -54,7 +54,8 @@ pub(super) fn reads_the_inventory(platform: &Platform) -> Result<()> {
         listed["_meta"]["hostvars"][WEB]["ansible_host"] == *address,
         "{listed}"
     );
-    // `debug` runs on the control node. The label must arrive as text, not as 42.
+    // The `debug` module runs on the control node. The label must arrive as literal text, not be evaluated to
+    // 42.
     let debug = ansible("ansible")
         .words("state_running -m debug -a")
         .arg("msg={{ hearth_labels.note }}");

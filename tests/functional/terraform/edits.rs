@@ -1,4 +1,4 @@
-//! A configuration in Terraform's JSON syntax, and the random edits that a user might make to it.
+//! Generates a configuration in Terraform's JSON syntax, and random edits that a user might make to it.
 
 use std::collections::BTreeMap;
 
@@ -7,19 +7,20 @@ use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
 
-/// By address, without `hearth_`.
+/// Resource bodies, keyed by Terraform address without the `hearth_` prefix.
 pub(super) type Resources = BTreeMap<String, Value>;
 
 pub(super) struct Editor {
     pub(super) resources: Resources,
     pub(super) rng: ChaCha8Rng,
-    /// Rises with each use, for new names and larger sizes.
+    /// Incremented on each use, to produce unique names and growing sizes.
     counter: u32,
 }
 
+/// An edit's description and the function that applies it.
 pub(super) type Edit = (&'static str, fn(&mut Editor));
 
-/// The plan must accept these.
+/// Edits that the plan must accept.
 pub(super) const VALID: &[Edit] = &[
     ("add a VM", Editor::add_vm),
     ("add a volume", Editor::add_volume),
@@ -73,7 +74,7 @@ pub(super) const VALID: &[Edit] = &[
     }),
 ];
 
-/// The cluster would refuse these, some only after a deletion.
+/// Edits that the cluster would reject, some only after a resource had already been deleted.
 pub(super) const INVALID: &[Edit] = &[
     ("mistype an image", |e| e.set("vm", "image", "tinyy")),
     ("mistype a network", |e| e.set("vm", "network", "nowhere")),
@@ -134,7 +135,7 @@ impl Editor {
         all.to_string()
     }
 
-    /// Replaces `#` by a new number.
+    /// Replaces `#` in `text` with the next counter value.
     fn numbered(&mut self, text: &str) -> String {
         self.counter += 1;
         text.replace('#', &self.counter.to_string())
@@ -159,6 +160,7 @@ impl Editor {
         self.any(kind)[attribute] = self.numbered(text).into();
     }
 
+    /// Returns an expression that refers to a resource by its ID or its name, chosen at random.
     fn reference_to(&mut self, address: &str) -> String {
         format!(
             "${{hearth_{address}.{}}}",
@@ -191,7 +193,7 @@ impl Editor {
         self.add("security_group", json!({"rules": rules}));
     }
 
-    /// At the full level, one guest runs.
+    /// Adds a VM. In a full test run, exactly one VM is running.
     fn add_vm(&mut self) {
         let running = test_env::is_full() && !self.resources.values().any(|other| other["running"] == true);
         let vm = json!({
@@ -241,7 +243,7 @@ impl Editor {
         }
     }
 
-    /// Its VMs refer to the network by this attribute.
+    /// Changes the subnet of a network that is in use, and makes its VMs refer to it by `attribute`.
     fn change_subnet(&mut self, attribute: &str) {
         let used = self.resources.values().filter_map(|vm| {
             vm["network"]
@@ -267,6 +269,7 @@ impl Editor {
         }
     }
 
+    /// Turns every reference by ID into a reference by name, and vice versa.
     fn respell(&mut self) {
         for resource in self.resources.values_mut() {
             let swapped = resource

@@ -1,4 +1,5 @@
-//! What needs a running guest: waiting for it and its lease, clones of a catalog image, and a shutdown before a detach.
+//! Tests provider features that need a running guest: waiting for the guest and its DHCP lease, cloning a
+//! catalog image, and shutting down before a detach.
 //!
 //! Covers: sdk/, terraform/
 
@@ -22,7 +23,7 @@ impl Drop for Server {
     }
 }
 
-/// A DHCP server on the LAN, and a mirror that has `tiny` under Ubuntu's name.
+/// Starts a DHCP server on the LAN, and an image mirror that serves `tiny` under Ubuntu's file name.
 fn serve(platform: &Platform) -> Result<[Server; 2]> {
     const FILE: &str = "ubuntu-24.04-server-cloudimg-amd64.img";
     let start = |command: Cmd| command.into_command().stdin(Stdio::null()).spawn().map(Server);
@@ -105,7 +106,7 @@ fn opentofu_waits_for_guests_and_shuts_them_down() -> Result<()> {
                 ("update", "floating_ip.db"),
             ],
         )?;
-        // A paused guest cannot release a disk.
+        // A paused guest cannot release a disk, so the provider has to shut it down to detach the volumes.
         platform.hearth("vm pause db --wait").ok()?;
         tofu.write("terraform.tfvars", "attached = 0")?;
         expect(&tofu.converge()?, &[("delete", attachments)])?;

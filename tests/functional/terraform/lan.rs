@@ -1,4 +1,4 @@
-//! Port forwards and bridged networks, from their creation to their removal.
+//! Tests the Terraform lifecycle of port forwards and bridged networks.
 //!
 //! Covers: sdk/, terraform/
 
@@ -11,7 +11,7 @@ use serde_json::json;
 use super::tofu::{self, Tofu};
 use super::{configuration, expect, import_blocks, shows_in};
 
-/// Every resource of lan/main.tf, with its ID for an import.
+/// The address and import ID of every resource in lan/main.tf.
 const RESOURCES: &[(&str, &str)] = &[
     ("hearth_bridged_network.office", "office"),
     ("hearth_bridged_network.wan", "wan"),

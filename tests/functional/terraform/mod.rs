@@ -1,4 +1,4 @@
-//! The Terraform provider with OpenTofu, and the inventory with Ansible, against a cluster.
+//! Tests the Terraform provider (with OpenTofu) and the Ansible inventory against a cluster.
 //!
 //! Covers: sdk/, terraform/, plasmavmc-server::http, hearth::inventory
 
@@ -28,7 +28,8 @@ use serde_json::{Value, json};
 
 use self::tofu::Tofu;
 
-/// Every resource of main.tf, with its ID for an import. That of the binding is looked up.
+/// The address and import ID of every resource in main.tf. `BINDING` is replaced with the role binding's ID
+/// at run time.
 const RESOURCES: &[(&str, &str)] = &[
     ("hearth_backup_schedule.snapshots", "shop/snapshots"),
     ("hearth_database.orders", "orders"),
@@ -62,10 +63,10 @@ const RESOURCES: &[(&str, &str)] = &[
     ("hearth_volume_attachment.data", "shop/data"),
 ];
 
-/// The kinds of keys that outlive their resources.
+/// Path segments of the keys that outlive their resources.
 const HISTORY: [&str; 5] = ["/changes/", "/operations/", "/requests/", "/serials/", "/usage/"];
 
-/// Among them, that the generated client matches the OpenAPI documents.
+/// These tests also check that the generated client matches the OpenAPI documents.
 #[test]
 fn the_providers_unit_tests_pass() -> Result<()> {
     if tofu::has_go() {
@@ -121,7 +122,8 @@ fn configuration(file: &str) -> Result<String> {
     )?)
 }
 
-/// The images: `tiny` as a file, and an empty disk from a server that answers one request.
+/// Returns the Terraform variables for two images: `tiny` as a file, and an empty disk on an HTTP server that
+/// serves one request.
 fn variables(platform: &Platform) -> Result<String> {
     let disk = platform.sandbox().path().join("blank.qcow2");
     Cmd::new("qemu-img")
@@ -151,7 +153,8 @@ fn variables(platform: &Platform) -> Result<String> {
     Ok(json!({"image_file": platform.image(), "image_url": url, "image_url_sha256": sha256}).to_string())
 }
 
-/// The guide has a section for each resource that names all of its attributes, and a configuration uses each resource.
+/// Checks that a test configuration uses every resource type, and that the guide has a section for each that
+/// names all of its attributes.
 fn is_documented(schemas: &Value, main: &str) -> Result<()> {
     let guide = fs::read_to_string(root().join("docs/guides/terraform.md"))?;
     let resources =
@@ -180,7 +183,8 @@ fn is_documented(schemas: &Value, main: &str) -> Result<()> {
     Ok(())
 }
 
-/// Checks that the plan had these actions and no others.
+/// Checks that the plan had exactly the `expected` actions. Each entry pairs an action with space-separated
+/// resource addresses without `hearth_`.
 fn expect(actions: &BTreeMap<String, String>, expected: &[(&str, &str)]) -> Result<()> {
     let mut all = BTreeMap::new();
     for (action, resources) in expected {
@@ -191,7 +195,7 @@ fn expect(actions: &BTreeMap<String, String>, expected: &[(&str, &str)]) -> Resu
     Ok(())
 }
 
-/// Checks values in the JSON of CLI commands, each at its JSON pointer.
+/// Runs each `(command, JSON pointer, expected value)` check in the project `shop`.
 fn shows(platform: &Platform, checks: &[(&str, &str, Value)]) -> Result<()> {
     shows_in(platform, "shop", checks)
 }
@@ -322,7 +326,7 @@ fn repair(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
     ] {
         platform.hearth("--project shop").words(command).ok()?;
     }
-    // The provider must refresh the session, and leave one that the CLI can use.
+    // Expire the saved session. The provider must refresh it and save one that the CLI can use.
     let context = platform.sandbox().path().join("root.toml");
     let text = fs::read_to_string(&context)?;
     let expiry = text
@@ -366,7 +370,8 @@ fn import(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
     let mut actions = tofu.converge()?;
     ensure!(actions.len() == RESOURCES.len(), "{actions:?}");
     actions.retain(|_, action| action != "import");
-    // These have attributes that the API does not report, or that it spells differently.
+    // These resources have attributes that the API omits or formats differently, so importing them plans an
+    // update.
     let updated = "image.blank image.os vm.web security_group.web dns_record.mail dns_zone.shop \
         ip_pool.public load_balancer.web security_group.db";
     expect(&actions, &[("update", updated)])?;

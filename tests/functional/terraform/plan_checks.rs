@@ -1,4 +1,5 @@
-//! Changes whose outcome depends on the rest of the plan: the valid ones apply, and the others destroy nothing.
+//! Tests changes whose validity depends on the rest of the plan. Valid plans must apply, and invalid ones
+//! must destroy nothing.
 //!
 //! Covers: sdk/, terraform/, plasmavmc-store::dry_run, hearth-api::dry_run, chainfire-client::overlay
 
@@ -10,7 +11,7 @@ use super::tofu::{self, Tofu, refusal};
 
 type Case = (&'static str, fn(&Project<'_>) -> Result<()>);
 
-/// The standard level runs the first three.
+/// Only the first three cases run without `--full`.
 const CASES: &[Case] = &[
     ("destroy", an_invalid_configuration_is_destroyed),
     ("unmanaged", unmanaged_vms_keep_the_managed_ones),
@@ -43,7 +44,7 @@ fn valid_plans_apply_and_others_destroy_nothing() -> Result<()> {
             if let Err(error) = case(&project) {
                 failures.push(format!("case {name}: {error:#}"));
             }
-            // The node has room for only a few.
+            // Delete the case's VMs, because the node has capacity for only a few.
             for vm in project.listed("name")? {
                 project.hearth(&format!("vm delete {vm} --wait"))?;
             }
@@ -84,7 +85,7 @@ impl Project<'_> {
         )
     }
 
-    /// Configures stopped VMs, by default with the names of their blocks.
+    /// Writes a configuration of stopped VMs. A VM's name defaults to the label of its block.
     fn vms(&self, mut blocks: Value) -> Result<&Self> {
         for (label, vm) in blocks.as_object_mut().context("no blocks")? {
             let defaults = [
@@ -104,18 +105,20 @@ impl Project<'_> {
         Ok(self)
     }
 
+    /// Applies the configuration and checks that the next plan is empty.
     fn applies(&self, options: &str) -> Result<()> {
         self.tofu.command("apply -auto-approve").words(options).ok()?;
         self.tofu.command("plan -detailed-exitcode").ok().map(drop)
     }
 
-    /// One field of each VM.
+    /// Returns `field` of each VM in the project.
     fn listed(&self, field: &str) -> Result<Vec<String>> {
         let vms = self.platform.json(&format!("vm list --project {}", self.name))?;
         let text = |vm: &Value| Ok(vm[field].as_str().context("no such field")?.to_owned());
         vms.as_array().context("no list")?.iter().map(text).collect()
     }
 
+    /// Checks that `command` fails its plan check with `reason` and leaves all VMs in place.
     fn destroys_nothing(&self, command: &str, reason: &str) -> Result<()> {
         let before = self.listed("id")?;
         let output = refusal(self.tofu.command(command))?;
@@ -124,6 +127,7 @@ impl Project<'_> {
     }
 }
 
+/// Returns a VM block with a fixed address in the network `back`.
 fn at(name: &str, host: u8) -> Value {
     json!({"name": name, "network": "${hearth_network.back.name}", "address": format!("${{local.net}}.0.{host}")})
 }
@@ -131,7 +135,7 @@ fn at(name: &str, host: u8) -> Value {
 fn a_deletion_frees_quota(p: &Project<'_>) -> Result<()> {
     p.hearth("quota set --memory 192MiB")?;
     p.vms(json!({"a": {}, "b": {}, "c": {}}))?.applies("")?;
-    // Either would fit, but not both.
+    // The quota allows either `d` or `e`, but not both.
     p.vms(json!({"a": {}, "b": {}, "d": {}, "e": {}}))?
         .destroys_nothing("apply -auto-approve", "quota")?;
     p.vms(json!({"a": {"memory": "128MiB"}, "d": {}}))?.applies("")
@@ -209,7 +213,7 @@ fn what_stays_taken_destroys_nothing(p: &Project<'_>) -> Result<()> {
     p.vms(json!({"a": at("a", 10), "b": at("b", 11)}))?.applies("")?;
     p.vms(json!({"a": at("a", 11), "b": at("b", 11)}))?
         .destroys_nothing("apply -auto-approve", "already in use")?;
-    // The name is freed, which uncovers the next refusal.
+    // The plan frees the name `b`, so the check goes on to the next error, the mistyped image.
     p.vms(json!({"a": {"name": "b", "image": "tinyy"}}))?
         .destroys_nothing("apply -auto-approve", "tinyy")?;
     p.hearth("vm create pet --image tiny --memory 64MiB --no-start --wait")?;

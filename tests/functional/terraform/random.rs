@@ -1,4 +1,5 @@
-//! Seeded random edits on three nodes: each fails in the plan or converges, and the volumes keep their bytes.
+//! Applies seeded random edits on three nodes. Each edit must either fail in the plan or converge, and no
+//! volume may lose data.
 //!
 //! Covers: sdk/, terraform/, plasmavmc-store::dry_run, plasmavmc-vms::update
 
@@ -39,7 +40,7 @@ fn random_edits_fail_in_the_plan_or_converge() -> Result<()> {
             contents: BTreeMap::new(),
         };
         run.apply()?;
-        // Every edit comes once before any comes again.
+        // Every edit is used once before any is repeated.
         let mut deck = Vec::new();
         for number in 1..=test_env::size(6, 50) {
             if deck.is_empty() {
@@ -85,7 +86,7 @@ struct Run<'a> {
     platform: &'a Platform,
     tofu: Tofu<'a>,
     editor: Editor,
-    /// What was written to the start of each volume, by name.
+    /// The bytes written to the start of each volume, by volume name.
     contents: BTreeMap<String, Vec<u8>>,
 }
 
@@ -110,7 +111,8 @@ impl Run<'_> {
             .map(drop)
     }
 
-    /// A new volume is then filled and attached.
+    /// Applies the configuration. New volumes are then filled with random data and attached by a second
+    /// apply.
     fn apply(&mut self) -> Result<()> {
         println!("  {:?}", self.save()?.converge()?);
         let mut new = self.volumes();
@@ -118,7 +120,7 @@ impl Run<'_> {
         for name in &new {
             let file = self.tofu.directory.join("upload");
             let mut bytes = vec![0_u8; 1 << 18];
-            // The first sector stays empty, so that no format is recognized.
+            // Leave the first sector zeroed, so that the data is not detected as an image format.
             self.editor.rng.fill(&mut bytes[512..]);
             fs::write(&file, &bytes)?;
             self.platform.hearth("volume upload").arg(name).arg(file).ok()?;

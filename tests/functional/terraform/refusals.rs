@@ -1,4 +1,4 @@
-//! What the provider refuses, signed in with an API key at the cluster's API address.
+//! Tests the provider's error messages when it is authenticated with an API key at the cluster's API address.
 
 use std::path::Path;
 
@@ -41,7 +41,8 @@ pub(super) fn are_clear(platform: &Platform, mirror: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The saved context is the administrator's.
+/// Checks that the CLI honours the provider's environment variables, which override the saved administrator
+/// context.
 fn the_cli_reads_the_same_variables(platform: &Platform, key: &str) -> Result<()> {
     let url = "https://127.0.0.1:8440";
     let raise = "quota set --project shop --vms 99";

@@ -1,4 +1,5 @@
-//! Mistakes fail in the plan, and neither they nor the wrong credentials lose data or state.
+//! Tests that configuration mistakes fail in the plan, and that neither mistakes nor wrong credentials lose
+//! data or Terraform state.
 //!
 //! Covers: sdk/, terraform/, plasmavmc-store::dry_run, plasmavmc-vms::protection
 
@@ -83,9 +84,9 @@ fn a_vm_follows_its_network(tofu: &Tofu<'_>) -> Result<()> {
     other("10.61.0.0/24", &[])?;
     let replaced = [("replace", "network.front vm.front")];
     expect(&other("10.62.0.0/24", &[])?, &replaced)?;
-    // As the guide of release 2da93797 has it.
+    // The guide of release 2da93797 recommends this explicit trigger.
     expect(&other("10.63.0.0/24", &["hearth_network.front"])?, &replaced)?;
-    // With a trigger in the configuration, a smaller disk would be only a warning.
+    // Remove the trigger again. While the configuration has one, shrinking a disk causes only a warning.
     expect(&other("10.63.0.0/24", &[])?, &[])
 }
 
@@ -101,7 +102,7 @@ fn references_converge(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
     platform.hearth("security-group show debug").refused()?;
     platform.hearth("vm start pet --wait").ok()?;
     platform.hearth("vm stop pet --force --wait").ok()?;
-    // The volume could not be detached.
+    // A snapshot prevents detaching the volume, so plans that need a detach must fail.
     platform.hearth("vm snapshot create shop before --wait").ok()?;
     for plan in [
         "plan -replace=hearth_vm.shop",

@@ -1,4 +1,5 @@
-//! The state that a released provider saved needs no change. 9542c81 has no provider.
+//! Tests that state saved by a released provider works unchanged with the current one. Release 9542c81 is not
+//! covered, because it has no provider.
 //!
 //! Covers: sdk/, terraform/
 

@@ -1,4 +1,5 @@
-//! Volumes follow their VM and change their pool or class in place; a VM is replicated.
+//! Tests that volumes move with their VM and change pool or class in place, and that VM replication can be
+//! managed.
 //!
 //! Covers: sdk/, terraform/
 

@@ -1,4 +1,5 @@
-//! OpenTofu in a directory of its own, with the provider in a filesystem mirror and no registry.
+//! Runs OpenTofu in a private working directory, with the provider from a filesystem mirror instead of a
+//! registry.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -12,7 +13,8 @@ const PROVIDER: &str = "hearth.internal/hearth/hearth";
 /// `GOGC` for short-lived Go programs, which by default spend much of their time collecting a small heap.
 const GC_PERCENT: &str = "400";
 
-/// Builds the provider into a mirror that all tests share. This needs the machine's network, so it comes before the sandbox.
+/// Builds the provider into a mirror that all tests share, or returns `None` if the test must be skipped.
+/// Needs the host's network, so it must be called before entering the sandbox.
 pub(crate) fn install() -> Result<Option<PathBuf>> {
     if Cmd::new("tofu").arg("-version").run().is_err() {
         test_env::skip("`tofu` is not installed");
@@ -31,17 +33,17 @@ pub(crate) fn install() -> Result<Option<PathBuf>> {
     Ok(Some(mirror))
 }
 
-/// Makes OpenTofu and the provider cheaper to run, except in `--full`, which has their defaults.
+/// Reduces the CPU cost of OpenTofu and the provider. With `--full`, their defaults apply.
 pub(crate) fn with_plugin_settings(command: Cmd) -> Cmd {
     command
-        // The keys and the handshake between the two take two thirds of a command's CPU time.
+        // Key generation and the TLS handshake with the provider take two thirds of a command's CPU time.
         .env("TF_DISABLE_PLUGIN_TLS", test_env::size("1", ""))
         // The plugin framework traces every attribute, and OpenTofu parses and discards those lines.
         .env("TF_LOG_SDK", test_env::size("off", ""))
         .env("GOGC", test_env::size(GC_PERCENT, "100"))
 }
 
-/// The directory of a mirror that has the provider's program.
+/// Returns the directory in `mirror` that contains the provider's executable.
 fn provider_directory(mirror: &Path) -> Result<PathBuf> {
     let version = fs::read_to_string(root().join("bin/VERSION"))?;
     let release = version.trim().split('-').next().context("no version")?;
@@ -67,7 +69,8 @@ pub(super) fn has_go() -> bool {
     listed.is_ok()
 }
 
-/// The output of a command that must fail, without the line breaks that OpenTofu puts into a diagnostic.
+/// Runs a command that must fail, and returns its output without the line breaks that OpenTofu inserts into
+/// diagnostics.
 pub(super) fn refusal(command: Cmd) -> Result<Output> {
     let mut output = command.refused()?;
     output.stderr = output.stderr.split_whitespace().collect::<Vec<_>>().join(" ");
@@ -93,8 +96,8 @@ impl<'a> Tofu<'a> {
         Ok(tofu)
     }
 
-    /// As [`Tofu::init`] in `--full`. Otherwise a development override names the provider, so that there is no `init`, and no
-    /// command computes the provider's checksum.
+    /// With `--full`, the same as [`Tofu::init`]. Otherwise uses a development override for the provider,
+    /// which avoids `init` and the provider checksum that every command would compute.
     pub(super) fn prepare(
         platform: &'a Platform,
         mirror: &Path,
@@ -113,7 +116,8 @@ impl<'a> Tofu<'a> {
         Self::create(platform, &method, name, files)
     }
 
-    /// `method` is the block that tells OpenTofu where the provider is.
+    /// Creates the working directory. `method` is the `provider_installation` block that locates the
+    /// provider.
     fn create(platform: &'a Platform, method: &str, name: &str, files: &[(&str, &str)]) -> Result<Self> {
         let directory = platform.sandbox().path().join(name);
         fs::create_dir(&directory)?;
@@ -127,7 +131,7 @@ impl<'a> Tofu<'a> {
         Ok(fs::write(self.directory.join(name), text)?)
     }
 
-    /// `tofu` with the CLI's context of the administrator.
+    /// Builds a `tofu` command that uses the administrator's CLI context.
     pub(super) fn command(&self, words: &str) -> Cmd {
         let home = self.platform.sandbox().path();
         with_plugin_settings(Cmd::new("tofu"))

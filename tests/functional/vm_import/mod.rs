@@ -1,4 +1,5 @@
-//! VMs that libvirt's tools have defined are imported, boot as they were, and are exported again.
+//! Tests that VMs defined with libvirt's tools can be imported, boot with their original identity, and can be
+//! exported again.
 //!
 //! Covers: plasmavmc-image, plasmavmc-agent::transfer, plasmavmc-vms::vm_import, plasmavmc-vms::vm_export,
 //! hearth::vm_import, hearth::vm_export, hearth::vm_transfer
@@ -43,7 +44,7 @@ impl Test<'_> {
             .map(drop)
     }
 
-    /// Writes `web.xml`. libvirt's test driver needs no daemon.
+    /// Writes the domain XML `web.xml`, using libvirt's test driver, which needs no daemon.
     fn define(&self, options: &str) -> Result<()> {
         self.sh(&format!(
             "/usr/bin/python3 $(command -v virt-install) --connect test:///default --name web --uuid {UUID} --vcpus 1 --import --osinfo debian11 \
@@ -62,6 +63,7 @@ impl Test<'_> {
         })
     }
 
+    /// Starts the VM and checks that the guest has its original MAC address and UUID.
     fn boots_as_itself(&self) -> Result<()> {
         self.hearth("vm start web --wait-for guest --timeout 600").ok()?;
         self.guest_prints(

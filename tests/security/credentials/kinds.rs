@@ -1,4 +1,4 @@
-//! The kinds of credentials: how each is issued, and how to tell whether it works.
+//! The kinds of credentials, each with a function that issues one and returns a probe for whether it works.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -22,20 +22,20 @@ const GATEWAY: u16 = 8448;
 const PLACEMENT_DRIVER: u16 = 2389;
 const STORE: u16 = 20160;
 
-/// Whether the credential works now.
+/// Returns whether a credential is currently accepted.
 type Probe<'a> = Box<dyn FnMut() -> Result<bool> + 'a>;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Lifetime {
-    /// Ends with its session.
+    /// Becomes invalid when its session ends.
     Token,
-    /// Meant to outlast the session that created it.
+    /// Outlives the session that created it.
     Lasting,
 }
 
 pub(super) struct Kind {
     pub(super) name: &'static str,
-    /// The routes that issue it.
+    /// The API routes that issue this kind, as `SERVICE METHOD PATH`.
     pub(super) routes: &'static [&'static str],
     pub(super) lifetime: Lifetime,
     pub(super) sources: &'static [Source],
@@ -128,7 +128,7 @@ fn is_accepted(request: Cmd) -> Result<bool> {
     }
 }
 
-/// A token works if any service accepts it.
+/// Returns a probe that succeeds if any service accepts `token`.
 fn token_probe<'a>(user: &'a User<'a>, token: String) -> Probe<'a> {
     let routes = [
         (PLASMAVMC, "GET /v1/projects/default/vms"),
@@ -172,7 +172,7 @@ fn restricted_token<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'a>>
     Ok(token_probe(user, text(&tokens["access_token"])?))
 }
 
-/// `NAME:SECRET`.
+/// Creates a TSIG key and returns it as `NAME:SECRET`.
 fn tsig_key(user: &User<'_>, source: Source, purpose: &str) -> Result<String> {
     let name = format!("{}.{purpose}", label(user, source));
     let key = user.call(
@@ -242,7 +242,7 @@ fn powerdns_key<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'a>> {
     Ok(transfer_probe(user, &format!("{name}:{secret}"), &name))
 }
 
-/// A file with the certificate and its key.
+/// Issues a database certificate and returns the path of a file that holds it and its key.
 fn certificate_file(user: &User<'_>, source: Source, extension: &str) -> Result<PathBuf> {
     let shop = user.call(source, GATEWAY, "GET /v1/databases/shop", &Value::Null)?;
     let (key, csr) = signing_request("shop")?;

@@ -1,4 +1,4 @@
-//! Every kind of credential against every kind of revocation.
+//! Tests every kind of credential against every kind of revocation.
 //!
 //! Covers: iam-app, iam-server, iam-client, iam-authn, hearth-api, flaredb-gateway, flashdns-server, kindling-server,
 //! hearth-service::grants
@@ -20,6 +20,7 @@ const NEEDS: [Need; 3] = [
     Need::Program("openssl", "openssl"),
 ];
 
+/// Returns whether a credential with this lifetime and source must still work after `revocation`.
 fn survives(lifetime: Lifetime, source: Source, revocation: Revocation) -> bool {
     use Revocation::*;
     match revocation {
@@ -41,11 +42,11 @@ fn check(user: &User<'_>, revocation: Revocation) -> Result<()> {
         }
     }
     user.revoke(revocation)?;
-    // The survivors come last, when the revocation has reached every service.
+    // Check the surviving credentials last, when the revocation has reached every service.
     issued.sort_by_key(|(survives, ..)| *survives);
     for (survives, name, mut works) in issued {
         if survives {
-            ensure!(works()?, "{name} has ended too");
+            ensure!(works()?, "{name} was revoked too");
         } else {
             wait::until(
                 &format!("{name} is refused"),

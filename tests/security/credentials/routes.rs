@@ -1,4 +1,5 @@
-//! Every mutating route whose response has a field named like a credential is in the table of kinds, or is exempt here.
+//! Checks that every mutating route whose response has a field named like a credential is listed in `KINDS`
+//! or in `EXEMPT`.
 //!
 //! Covers: iam-server
 
@@ -10,7 +11,7 @@ use serde_json::Value;
 
 use super::kinds::KINDS;
 
-/// The last words of such fields' names.
+/// Final words of field names that suggest a credential.
 const SUSPECT: [&str; 10] = [
     "secret",
     "token",
@@ -25,18 +26,19 @@ const SUSPECT: [&str; 10] = [
 ];
 
 const EXEMPT: &[&str] = &[
-    // A machine's, which end with its removal.
+    // Machine credentials, which are revoked when the machine is removed.
     "aegis post /v1/certificates",
     "aegis post /v1/certificates/renew",
     "kindling post /v1/join",
     "kindling post /v1/join/reissue",
     "kindling post /v1/installer/token",
-    // They belong to an OAuth client, a service account or a VM, not to the caller.
+    // Credentials that belong to an OAuth client, a service account or a VM, not to the caller.
     "aegis post /v1/clients",
     "aegis post /v1/clients/{client}/secrets",
     "aegis post /v1/projects/{project}/service-accounts/{account}/secrets",
     "aegis post /v1/vm-tokens",
-    // A zone's keys, which end with their rollover. The export needs a token that can create credentials.
+    // A zone's DNSSEC keys, which are retired by a rollover. The export requires a token that can create
+    // credentials.
     "flashdns post /v1/zones/{zone}/dnssec/export",
     // The caller is anonymous, or the operator.
     "aegis post /oauth2/device_authorization",

@@ -1,4 +1,4 @@
-//! An administrator with a session, a browser session and an API key, and the ways in which it loses them.
+//! A test administrator who has a CLI session, a browser session and an API key, and the ways to revoke them.
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::Cmd;
@@ -9,7 +9,7 @@ const PASSWORD: &str = "a-long-and-unusual-passphrase";
 const NEW_PASSWORD: &str = "another-long-and-unusual-one";
 pub(super) const AEGIS: u16 = 8443;
 
-/// What a credential is obtained with.
+/// The authentication with which a credential is obtained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Source {
     Session,
@@ -51,7 +51,7 @@ pub(super) fn text(value: &Value) -> Result<String> {
         .to_owned())
 }
 
-/// `route` is a method and a path.
+/// Builds a request to a local port. `route` is a method and a path, such as `GET /v1/keys`.
 pub(super) fn curl(node: &Machine, port: u16, route: &str) -> Cmd {
     let origin = format!("https://127.0.0.1:{port}");
     node.run("curl")
@@ -84,7 +84,8 @@ pub(super) struct User<'a> {
     /// Another administrator's API key.
     admin: &'a str,
     binding: String,
-    /// Successive token responses of one session.
+    /// The sign-in's token response. The next two fields hold successive refreshes of the same session, so
+    /// this refresh token is stale.
     session: Value,
     for_aegis: Value,
     for_dns: Value,
@@ -141,7 +142,7 @@ impl<'a> User<'a> {
         })
     }
 
-    /// A bearer token that every service accepts.
+    /// Returns a bearer token that every service accepts.
     pub(super) fn bearer(&self, source: Source) -> Result<String> {
         match source {
             Source::Session => text(&self.session["access_token"]),
@@ -153,7 +154,7 @@ impl<'a> User<'a> {
         }
     }
 
-    /// Sends a request with a token that may create credentials at that service.
+    /// Sends a request with a token that may create credentials at the service on `port`.
     pub(super) fn call(&self, source: Source, port: u16, route: &str, body: &Value) -> Result<Value> {
         let bearer = match (source, port) {
             (Source::Session, AEGIS) => text(&self.for_aegis["access_token"])?,
@@ -174,7 +175,7 @@ impl<'a> User<'a> {
                 let listed = own(format!("GET {user}/sessions"))?;
                 let sessions = listed["items"].as_array().context("no sessions")?;
                 ensure!(sessions.len() == 2, "{listed}");
-                // The oldest is the caller's.
+                // Delete the oldest session last, because these requests use it.
                 sessions.iter().rev().try_for_each(|session| {
                     own(format!("DELETE {user}/sessions/{}", text(&session["id"])?)).map(drop)
                 })

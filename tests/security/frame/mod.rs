@@ -1,4 +1,5 @@
-//! What the REST frame does for every route in `openapi/`: audit records, size limits, and the end of streams at a revocation.
+//! Tests what the shared REST framework guarantees for every route in `openapi/`: audit records, size limits,
+//! and closing streams when access is revoked.
 //!
 //! Covers: hearth-api, hearth-proxy, iam-client, plasmavmc-server::http, plasmavmc-backups, flaredb-gateway,
 //! hearth::audit
@@ -21,8 +22,9 @@ fn start(platform: &Platform) -> Result<String> {
     platform.create_key("iam key create tests")
 }
 
-/// Keeps a stream that nobody reads from fitting into the sockets on its way. Linux 6.16 and later let a receive buffer grow
-/// to 32 MiB, so a backup could be complete before its revocation. The setting belongs to the test's network namespace.
+/// Shrinks the TCP buffers, so that an unread stream stalls instead of fitting into them. Linux 6.16 and
+/// later let a receive buffer grow to 32 MiB, so a backup could complete before its revocation. The setting
+/// affects only the test's network namespace.
 fn limit_socket_buffers() -> Result<()> {
     for setting in ["tcp_rmem", "tcp_wmem"] {
         std::fs::write(format!("/proc/sys/net/ipv4/{setting}"), "4096 131072 1048576")?;
@@ -90,7 +92,7 @@ fn every_stream_ends_at_every_revocation() -> Result<()> {
         ] {
             platform.hearth("--project shop").words(words).ok()?;
         }
-        // Only `--full` has a host that is idle enough for the promised 5 s.
+        // Enforce the documented 5 s limit only with `--full`, where the host is idle enough.
         script(platform, &key, &format!("streams.py {}", test_env::size(60, 5)))
     })
 }

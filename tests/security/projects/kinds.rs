@@ -8,18 +8,20 @@ use std::fs;
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
-/// A kind that is counted.
+/// A kind of resource whose count is limited by a quota.
 pub(super) struct Kind {
-    /// Its name in `hearth quota show`.
+    /// The kind's name in `hearth quota show`.
     pub(super) name: &'static str,
-    /// The command that creates number `{n}`.
+    /// The command that creates a resource. `{n}` is replaced with its number.
     pub(super) create: &'static str,
-    /// The command that deletes the first of the project `shop`, if a forced deletion leaves it and it must go before its project.
+    /// The command that deletes resource 1 of the project `shop`. Set only for kinds that survive a forced
+    /// project deletion and block a normal one.
     pub(super) delete: Option<&'static str>,
+    /// Space-separated OpenAPI IDs of the operations that create this kind.
     operations: &'static str,
 }
 
-/// Each comes after those that it needs.
+/// All counted kinds, each listed after the kinds that it depends on.
 pub(super) const KINDS: &[Kind] = &[
     Kind {
         name: "images",
@@ -131,7 +133,7 @@ pub(super) const KINDS: &[Kind] = &[
     },
 ];
 
-/// The amounts that the kinds above take: name, flag of `hearth quota set`, and a kind that takes it.
+/// Quotas on amounts: the quota's name, its flag in `hearth quota set`, and a kind that consumes it.
 pub(super) const AMOUNTS: &[(&str, &str, &str)] = &[
     ("vcpus", "cpus", "vms"),
     ("memory_bytes", "memory", "vms"),
@@ -142,20 +144,20 @@ pub(super) const AMOUNTS: &[(&str, &str, &str)] = &[
     ("dns_bytes", "dns-size", "dns_names"),
 ];
 
-/// The operations that need no kind of their own.
+/// POST and PUT operations that create no counted resource.
 const EXEMPT: &[&str] = &[
-    // They change or act on what exists.
+    // These change or act on an existing resource.
     "cancel_backup_job cancel_operation explain_creation attach_floating_ip detach_floating_ip set_vm_security_groups",
     "migrate_vm pause_vm reboot_vm rescue_vm reset_vm resume_vm roll_back_vm start_vm stop_vm unrescue_vm start_exec write_guest_file",
     "move_volume move_root_disk run_replication fail_over_vm dry_run_flashdns",
     "attach_volume detach_volume resize_volume upload_volume set_denial note_ds powerdns_update_cryptokey",
     "powerdns_flush_cache powerdns_update_zone powerdns_retrieve_zone powerdns_notify_zone powerdns_rectify_zone",
-    // They add a part that is limited by its resource and deleted with it.
+    // These add a part of a resource, which is limited per resource and deleted with it.
     "set_replication change_security_rules insert_cdrom add_nic set_account_keys create_secret put_key",
     "sign_zone import_keys export_keys roll_key set_algorithm powerdns_create_cryptokey powerdns_add_metadata powerdns_replace_metadata",
-    // They are limited per user or service account.
+    // These are limited per user or service account.
     "create_key powerdns_create_tsigkey create_api_key add_own_ssh_key",
-    // They need a role above the project.
+    // These require a role above the project level.
     "publish_image unpublish_image set_quota set_network_quota undelete_project bootstrap create_client create_client_secret",
     "create_organisation create_folder create_project create_role create_user create_password_link add_user_ssh_key",
 ];

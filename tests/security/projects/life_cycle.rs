@@ -1,4 +1,5 @@
-//! A project with one of everything is deleted, its name is reused, and it is restored and purged.
+//! Tests deleting a project that has a resource of every kind, reusing its name, and restoring and purging
+//! it.
 //!
 //! Covers: iam-app, iam-client::projects, flashdns-server, flaredb-gateway, plasmavmc-networks, plasmavmc-backups,
 //! plasmavmc-store::project, hearth::iam
@@ -32,7 +33,7 @@ fn a_reused_name_inherits_nothing_and_nothing_is_left() -> Result<()> {
 
         old.hearth("volume update vol1 --deletion-protection true").ok()?;
         let before = old.quotas()?;
-        // As `project delete --force` of release 2da93797 does.
+        // Send the request that `project delete --force` of release 2da93797 sends.
         let status = released_cli(platform, "DELETE /v1/projects/shop")?;
         ensure!(status == "204", "a plain DELETE gets {status}");
         serves("shop", false)?;
@@ -105,7 +106,7 @@ fn a_single_service_cluster_asks_what_it_runs() -> Result<()> {
         shop.hearth("dns record delete shop.hearth.internal www A").ok()?;
         platform.hearth("project delete shop").ok()?;
 
-        // Nothing listens there in this cluster.
+        // Nothing listens on the gateway's port in this cluster.
         redirect(platform, &["flashdns"], Some(GATEWAY))?;
         platform.hearth("project create lab").ok()?;
         for request in ["project delete lab", "project create shop"] {
@@ -118,7 +119,7 @@ fn a_single_service_cluster_asks_what_it_runs() -> Result<()> {
     })
 }
 
-/// Aegis keeps its newer projects across a restore of Chainfire, while the zones go back to the backup.
+/// After a Chainfire restore, Aegis keeps its newer projects, while the DNS zones revert to the backup.
 #[test]
 fn a_restore_gives_no_records_to_the_next_owner_of_a_name() -> Result<()> {
     const PROJECTS: [&str; 3] = ["deleted", "purged", "renamed"];
@@ -177,7 +178,8 @@ fn serves(project: &str, is_expected: bool) -> Result<()> {
         .try_for_each(|name| resolves(&format!("{name}.{project}"), is_expected))
 }
 
-/// Restarts Aegis with another address for these services, or with their own.
+/// Restarts Aegis with `address` as the address of these services, or with their real addresses if it is
+/// `None`.
 fn redirect(platform: &Platform, roles: &[&str], address: Option<&str>) -> Result<()> {
     for role in roles {
         let key = format!("aegis.project_services.{role}");
@@ -218,7 +220,7 @@ fn refuses_deletion(tenant: Tenant<'_>, id: &str) -> Result<()> {
     let quotas = tenant.quotas()?;
     let refusal = platform.hearth("project delete shop").refused()?;
     refusal.says(&["pass --force"])?;
-    // As two `project delete` of release 42771329 at once do.
+    // Imitate two concurrent `project delete` commands of release 42771329.
     for _ in 0..2 {
         released_cli(platform, "GET /v1/default-quotas")?;
     }
@@ -229,10 +231,11 @@ fn refuses_deletion(tenant: Tenant<'_>, id: &str) -> Result<()> {
     for resource in quotas.values().filter(|one| one["blocks_deletion"] == true) {
         refusal.says(&[&text(&resource["description"])?])?;
     }
-    // The state between a deletion's count and its commit. Without a time, the marker does not expire.
+    // Reproduce the state after a deletion has counted the resources and before it commits. A marker without
+    // a timestamp does not expire.
     let marker = format!("/aegis/v1/public/closed-projects/{id}");
     etcdctl(platform, &format!("put {marker} {{}}")).ok()?;
-    // `hearth db create` is the operator's direct call to the placement driver.
+    // Skip databases, because `hearth db create` calls the placement driver directly as the operator.
     for kind in KINDS
         .iter()
         .filter(|kind| kind.delete.is_some() && kind.name != "databases")
@@ -266,7 +269,8 @@ fn inherits_nothing(tenant: Tenant<'_>) -> Result<()> {
     serves(tenant.project, false)
 }
 
-/// An older Aegis tells no service of a deletion. The gateway stands in for them, because it has no names to move.
+/// Checks that services catch up on a deletion by an older Aegis, which did not notify them. To imitate that,
+/// the notifications are redirected to the gateway, which has no DNS names to move.
 fn repairs_an_older_releases_deletion(platform: &Platform, id: &str) -> Result<()> {
     const ROLES: [&str; 2] = ["flashdns", "plasmavmc"];
     redirect(platform, &ROLES, Some(GATEWAY))?;
@@ -327,7 +331,7 @@ fn leaves_nothing(tenant: Tenant<'_>, id: &str) -> Result<()> {
     platform.hearth(&format!("project purge {id}")).ok()?;
     platform.hearth(&format!("project undelete {id}")).refused()?;
     serves("last", false)?;
-    // The audit log and the record of a deleted database stay, and stored responses expire.
+    // The audit log and the record of a deleted database are retained, and stored responses expire later.
     let is_history = |key: &str| {
         [
             "/trail/",

@@ -1,4 +1,4 @@
-//! Quotas and the life cycle of projects, for every kind of resource.
+//! Tests quotas and the project lifecycle for every kind of resource.
 
 mod kinds;
 mod life_cycle;
@@ -32,7 +32,7 @@ fn start(platform: &Platform) -> Result<()> {
     )?)
 }
 
-/// A project with its administrator.
+/// A project and the user who administers it.
 #[derive(Clone, Copy)]
 struct Tenant<'a> {
     platform: &'a Platform,
@@ -63,15 +63,16 @@ impl<'a> Tenant<'a> {
             .arg(platform.data().join("pki/ca.crt"))
             .stdin(PASSWORD)
             .ok()?;
-        // Every service has the binding when it has reported the usage.
+        // Once every service has reported its usage, each of them knows the new binding.
         tenant.quotas().map(|_| tenant)
     }
 
-    /// The cluster's administrator in the same project.
+    /// Returns the same project, accessed as the cluster's administrator.
     const fn root(self) -> Self {
         Self { user: "root", ..self }
     }
 
+    /// Builds a CLI command in the project, expanding the placeholders `{project}`, `{file}` and `{cron}`.
     fn hearth(self, words: &str) -> Cmd {
         let needs_root = words.starts_with("db ") || words.starts_with("iam deny");
         let command = self
@@ -98,7 +99,7 @@ impl<'a> Tenant<'a> {
         self.hearth(words).words("-o json").ok()?.json()
     }
 
-    /// The entries of `hearth quota show`, by kind.
+    /// Returns the entries of `hearth quota show`, by kind.
     fn quotas(self) -> Result<BTreeMap<String, Value>> {
         let shown = self.json("quota show")?;
         let resources = shown["resources"].as_array().context("no resources")?.iter();
@@ -111,11 +112,11 @@ impl<'a> Tenant<'a> {
 fn text(value: &Value) -> Result<String> {
     Ok(value
         .as_str()
-        .with_context(|| format!("{value} is no text"))?
+        .with_context(|| format!("{value} is not a string"))?
         .to_owned())
 }
 
-/// Waits until a name below the cluster's domain has an address, or has none.
+/// Waits until a name below the cluster's domain resolves, or stops resolving if `should_resolve` is false.
 fn resolves(name: &str, is_expected: bool) -> Result<()> {
     wait::until_ok(name, 30, || {
         let found = hearth_tests::guest::dig(&format!("{name}.hearth.internal A"))?;

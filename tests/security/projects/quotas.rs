@@ -1,4 +1,4 @@
-//! A tenant creates every kind of resource until it is refused, and nobody else notices.
+//! Tests that a tenant is stopped at the quota for every kind of resource, without affecting other tenants.
 //!
 //! Covers: iam-client::projects, flashdns-server, flaredb-gateway, plasmavmc-networks, plasmavmc-store::quota,
 //! plasmavmc-vms::quota, hearth::quota
@@ -61,6 +61,7 @@ fn kind(name: &str) -> Result<&'static Kind> {
         .context("no such kind")
 }
 
+/// Returns a `quota set` flag for every kind, with the value that `limit` returns for the kind's name.
 fn flags(limit: impl Fn(&str) -> &'static str) -> String {
     let each = KINDS
         .iter()
@@ -69,7 +70,8 @@ fn flags(limit: impl Fn(&str) -> &'static str) -> String {
 }
 
 fn counts(greedy: Tenant<'_>, other: Tenant<'_>) -> Result<()> {
-    // A zone's apex is a name, and the tenant's own binding counts.
+    // These two kinds start at 1: the zone's apex counts as a DNS name, and the tenant's own role binding
+    // counts too.
     let limits = flags(|kind| {
         if matches!(kind, "dns_names" | "role_bindings") {
             "2"
@@ -165,7 +167,7 @@ fn shared_pool(greedy: Tenant<'_>, other: Tenant<'_>) -> Result<()> {
         .hearth("ip-pool create small --range 198.51.100.1-198.51.100.2 --all-projects")
         .ok()?;
     greedy.hearth("floating-ip create first --pool small").ok()?;
-    // Only a quota keeps addresses free for other projects.
+    // Without a quota, one project can take the pool's last address.
     greedy.hearth("floating-ip create last --pool small").ok()?;
     greedy.hearth("floating-ip delete last").ok()?;
     let used = &greedy.quotas()?["floating_ips"]["used"];
@@ -183,7 +185,8 @@ fn shared_pool(greedy: Tenant<'_>, other: Tenant<'_>) -> Result<()> {
         .map(drop)
 }
 
-/// An image that fits the disk, but not beside the reserve, is refused as an upload and when it is unpacked.
+/// Checks that an image that would fit on the disk only by using the reserve is rejected, both when uploaded
+/// and when decompressed.
 fn disk_reserve(greedy: Tenant<'_>, other: Tenant<'_>) -> Result<()> {
     let platform = greedy.platform;
     greedy.root().hearth("quota set --images none").ok()?;
@@ -207,7 +210,7 @@ fn disk_reserve(greedy: Tenant<'_>, other: Tenant<'_>) -> Result<()> {
         &large,
         vec![8; usize::try_from(size - IMAGE_DISK_BYTES / 8 - (2 << 20))?],
     )?;
-    // Only a quota keeps space free for other projects.
+    // Without a quota, one project can use nearly all the space outside the reserve.
     greedy.hearth("image import --format raw").arg(large).ok()?;
     greedy.hearth("image delete greedy").ok()?;
     other.create(kind("images")?, 2).ok().map(drop)
@@ -227,7 +230,7 @@ fn lowered_default(greedy: Tenant<'_>, other: Tenant<'_>) -> Result<()> {
     Ok(())
 }
 
-/// A schedule that only replaces its own backups goes on at the limit.
+/// Checks that a schedule that only replaces its own backups keeps running at the quota limit.
 fn rotation(tenant: Tenant<'_>) -> Result<()> {
     tenant.root().hearth("quota set --backups 2").ok()?;
     tenant.hearth("backup schedule update plan1 --keep-last 1").ok()?;
