@@ -17,9 +17,6 @@ fn create(platform: &Platform, name: &str) -> Result<Cmd> {
 }
 
 /// Creates a directory target and returns its path.
-///
-/// # Errors
-/// When the cluster refuses it.
 pub fn directory(platform: &Platform, name: &str) -> Result<PathBuf> {
     let path = platform.sandbox().path().join(name);
     fs::create_dir_all(&path)?;
@@ -27,10 +24,8 @@ pub fn directory(platform: &Platform, name: &str) -> Result<PathBuf> {
     Ok(path)
 }
 
-/// Creates a target on a new S3 server. Without that server's program, reports a skip and creates a directory target.
-///
-/// # Errors
-/// When the server does not start or the cluster refuses it.
+/// Creates a target on a new S3 server. If the S3 server is not installed, reports a skip, creates a
+/// directory target instead, and returns `None`.
 pub fn s3_or_directory(platform: &Platform, name: &str) -> Result<Option<S3Server>> {
     let sandbox = platform.sandbox().path();
     let Some(server) = S3Server::start(&sandbox.join("s3"))? else {

@@ -1,4 +1,4 @@
-//! A machine that systemd has started: this machine's files, with all changes kept to the test.
+//! A container booted by systemd from this host's files. All changes to those files stay private to the test.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -8,10 +8,10 @@ use anyhow::{Context, Result, ensure};
 
 use crate::{Cmd, Sandbox, wait};
 
-/// Puts the machine together and becomes its init.
+/// Script that assembles the container's root file system and then becomes its init.
 const BOOT: &str = include_str!("boot.sh");
 
-/// The machine. It ends when this is dropped.
+/// A running systemd container, which is killed on drop.
 #[derive(Debug)]
 pub struct Booted {
     folder: PathBuf,
@@ -19,11 +19,11 @@ pub struct Booted {
 }
 
 impl Booted {
-    /// Starts it in the sandbox's network. `None`, with the reason printed as `SKIPPED:`, when this machine has no
-    /// control groups for it.
+    /// Boots the machine in the sandbox's network namespace. Prints `SKIPPED:` and returns `None` if this
+    /// host lacks cgroup v2.
     ///
     /// # Errors
-    /// When it does not come up; the error has what it said.
+    /// Fails with the boot log if the machine does not come up.
     pub fn start(sandbox: &Sandbox) -> Result<Option<Booted>> {
         let folder = sandbox.path().to_path_buf();
         let groups = folder.join("groups");
@@ -40,10 +40,7 @@ impl Booted {
         Self::boot(folder).map(Some)
     }
 
-    /// Lets systemd shut the machine down, and boots it again with the same files.
-    ///
-    /// # Errors
-    /// When it does not go down, or does not come up.
+    /// Shuts the machine down through systemd, and boots it again with the same files.
     pub fn reboot(mut self) -> Result<Booted> {
         // Unlike `reboot`, `exit` works only in a container. The shutdown is the same, and may kill the command.
         self.run("sh")
@@ -63,7 +60,8 @@ impl Booted {
         let started = Self::share(&folder).join("init-started");
         Cmd::new("rm").arg("-f").arg(&started).ok()?;
         let said = File::create(folder.join("boot.log"))?;
-        // Its control groups begin where it is when it gets a name space of them.
+        // Join the machine's cgroup before unsharing, because that cgroup becomes the root of the new cgroup
+        // namespace.
         let init = Cmd::new("sh")
             .arg("-c")
             .arg(
@@ -82,8 +80,9 @@ impl Booted {
             .context("cannot start the machine's init")?;
         let machine = Booted { folder, init };
         let up = wait::until_ok("the machine is up", 60, || {
-            // An earlier command could reach the host's systemd, or become the namespace's PID 1 and end it on exit.
-            ensure!(started.exists(), "its init has not started");
+            // A command that ran before init has started could reach the host's systemd, or become PID 1 of
+            // the namespace and destroy it by exiting.
+            ensure!(started.exists(), "init has not started");
             machine
                 .run("systemctl")
                 .words("is-active multi-user.target")
@@ -94,13 +93,13 @@ impl Booted {
         Ok(machine)
     }
 
-    /// The folder that the machine sees as `/mnt`.
+    /// Returns the host directory that the machine sees as `/mnt`.
     #[must_use]
     pub fn share(folder: &Path) -> PathBuf {
         folder.join("share")
     }
 
-    /// A program on this machine, as its root.
+    /// Returns a command that runs `program` as root in the machine.
     #[must_use]
     pub fn run(&self, program: &str) -> Cmd {
         let pid = self.init.id();
@@ -113,13 +112,13 @@ impl Booted {
             .env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin")
     }
 
-    /// `hearth` on this machine.
+    /// Returns a `hearth` command that runs in the machine.
     #[must_use]
     pub fn hearth(&self, words: &str) -> Cmd {
         self.run("hearth").words(words).limit_s(120)
     }
 
-    /// `systemctl` on this machine.
+    /// Returns a `systemctl` command that runs in the machine.
     #[must_use]
     pub fn systemctl(&self, words: &str) -> Cmd {
         self.run("systemctl").words(words).limit_s(120)
@@ -133,7 +132,8 @@ fn own_group(folder: &Path) -> PathBuf {
 
 impl Drop for Booted {
     fn drop(&mut self) {
-        // Its init goes with it, and with that everything that runs there.
+        // Killing `unshare` kills the machine's init (`--kill-child`), and with it every process in the PID
+        // namespace.
         let _ = self.init.kill();
         let _ = self.init.wait();
         let gone = wait::until_ok("the machine's control groups are gone", 20, || {

@@ -1,4 +1,4 @@
-//! Runs one program under a time limit and keeps what it printed.
+//! Runs a command with a timeout and captures its output.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -9,10 +9,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 
-/// Limit of a program for which none was given.
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// A program to run.
+/// A builder for a command that runs with a timeout.
 #[derive(Debug)]
 pub struct Cmd {
     command: Command,
@@ -20,21 +19,19 @@ pub struct Cmd {
     stdin: Vec<u8>,
 }
 
-/// What a program that has ended left behind.
+/// The exit code and output of a finished command.
 #[derive(Debug, Clone)]
 pub struct Output {
-    /// The command line, for messages.
+    /// The command line, for error messages.
     pub shown: String,
-    /// Exit code; a program that a signal ended has none.
+    /// The exit code, or `None` if a signal killed the process.
     pub code: Option<i32>,
-    /// Standard output.
     pub stdout: String,
-    /// Standard error.
     pub stderr: String,
 }
 
 impl Cmd {
-    /// The program `program` of `PATH`, or of a path.
+    /// Creates a command for `program`, which is a path or a name to look up in `PATH`.
     pub fn new(program: impl AsRef<OsStr>) -> Cmd {
         Cmd {
             command: Command::new(program),
@@ -43,58 +40,59 @@ impl Cmd {
         }
     }
 
-    /// Words separated by white space.
+    /// Splits `words` at whitespace and adds each word as an argument.
     #[must_use]
     pub fn words(mut self, words: &str) -> Cmd {
         self.command.args(words.split_whitespace());
         self
     }
 
-    /// One argument as it is.
+    /// Adds one argument without splitting it.
     #[must_use]
     pub fn arg(mut self, arg: impl AsRef<OsStr>) -> Cmd {
         self.command.arg(arg);
         self
     }
 
-    /// One variable of the environment.
+    /// Sets an environment variable.
     #[must_use]
     pub fn env(mut self, name: &str, value: impl AsRef<OsStr>) -> Cmd {
         self.command.env(name, value);
         self
     }
 
-    /// The folder it runs in.
+    /// Sets the working directory.
     #[must_use]
     pub fn dir(mut self, dir: &Path) -> Cmd {
         self.command.current_dir(dir);
         self
     }
 
-    /// Bytes for its standard input, which is empty otherwise.
+    /// Sets the standard input, which is empty by default.
     #[must_use]
     pub fn stdin(mut self, bytes: impl Into<Vec<u8>>) -> Cmd {
         self.stdin = bytes.into();
         self
     }
 
-    /// How long it may take, in seconds.
+    /// Sets the timeout in seconds.
     #[must_use]
     pub fn limit_s(mut self, seconds: u64) -> Cmd {
         self.limit = Duration::from_secs(seconds);
         self
     }
 
-    /// The command itself, for a program that runs on.
+    /// Returns the underlying `Command`, for starting a long-running process.
     #[must_use]
     pub fn into_command(self) -> Command {
         self.command
     }
 
-    /// Runs it to its end. Files take its output, not pipes: a daemon that it leaves behind may keep them open.
+    /// Runs the command to completion. Output goes to files rather than pipes, because a daemon that the
+    /// command starts could keep a pipe open.
     ///
     /// # Errors
-    /// When it cannot be started, or is still running at the limit (it is killed then).
+    /// Fails if the command cannot be started, or if it times out, in which case it is killed.
     pub fn run(mut self) -> Result<Output> {
         let shown = self.shown();
         let mut stdin = scratch()?;
@@ -128,25 +126,19 @@ impl Cmd {
             stderr: text_of(&mut stderr)?,
         };
         if status.is_none() {
-            bail!("no end after {:?}: {output}", self.limit);
+            bail!("timed out after {:?}: {output}", self.limit);
         }
         Ok(output)
     }
 
-    /// Runs it to its end and expects success.
-    ///
-    /// # Errors
-    /// As [`Cmd::run`], and when its exit code is not 0.
+    /// Runs the command, and fails unless it exits with code 0.
     pub fn ok(self) -> Result<Output> {
         let output = self.run()?;
         ensure!(output.code == Some(0), "{output}");
         Ok(output)
     }
 
-    /// Runs it to its end and expects a refusal: a code other than 0 and a message.
-    ///
-    /// # Errors
-    /// As [`Cmd::run`], and when it succeeded or said nothing.
+    /// Runs the command, and fails unless it exits with a non-zero code and a message on stderr.
     pub fn refused(self) -> Result<Output> {
         let output = self.run()?;
         ensure!(
@@ -155,7 +147,7 @@ impl Cmd {
         );
         ensure!(
             !output.stderr.trim().is_empty(),
-            "failed without a word: {output}"
+            "failed without an error message: {output}"
         );
         Ok(output)
     }
@@ -168,24 +160,18 @@ impl Cmd {
 }
 
 impl Output {
-    /// Standard output as JSON.
-    ///
-    /// # Errors
-    /// When it is not.
+    /// Parses stdout as JSON.
     pub fn json(&self) -> Result<serde_json::Value> {
         serde_json::from_str(&self.stdout).with_context(|| format!("not JSON: {self}"))
     }
 
-    /// Checks that each of `words` stands in what it printed (either way), in any case.
-    ///
-    /// # Errors
-    /// Names the first that does not.
+    /// Checks that each of `words` occurs in stdout or stderr, ignoring case.
     pub fn says(&self, words: &[&str]) -> Result<&Output> {
         let all = format!("{}\n{}", self.stdout, self.stderr).to_lowercase();
         for word in words {
             ensure!(
                 all.contains(&word.to_lowercase()),
-                "does not say `{word}`: {self}"
+                "the output does not contain `{word}`: {self}"
             );
         }
         Ok(self)

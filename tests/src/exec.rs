@@ -1,13 +1,10 @@
-//! Shell scripts in a guest, through its guest agent.
+//! Runs shell scripts in a guest through its guest agent.
 
 use anyhow::{Result, ensure};
 
 use crate::{Platform, wait};
 
-/// Runs a script and returns its trimmed output.
-///
-/// # Errors
-/// When it cannot be run, or one of its commands fails.
+/// Runs a script with `sh -e` and returns its trimmed output.
 pub fn shell(platform: &Platform, vm: &str, script: &str) -> Result<String> {
     let output = platform
         .hearth(&format!("vm exec {vm} -- sh -ec"))
@@ -16,17 +13,15 @@ pub fn shell(platform: &Platform, vm: &str, script: &str) -> Result<String> {
     Ok(output.stdout.trim().to_owned())
 }
 
-/// Waits until a script prints `expected`: a guest takes its time to boot and to notice new hardware.
-///
-/// # Errors
-/// At the limit: what it prints.
+/// Waits until a script prints `expected`. Polling is needed because a guest takes time to boot and to detect
+/// new hardware.
 pub fn eventually(platform: &Platform, vm: &str, script: &str, expected: &str, seconds: u64) -> Result<()> {
     wait::until_ok(
         &format!("`{script}` in {vm} prints `{expected}`"),
         seconds,
         || {
             let printed = shell(platform, vm, script)?;
-            ensure!(printed == expected, "it prints `{printed}`");
+            ensure!(printed == expected, "the output is `{printed}`");
             Ok(())
         },
     )

@@ -1,4 +1,4 @@
-//! A guest as its user sees it: its serial console, ping, TCP, its name.
+//! Access to a guest as its user would have it: the serial console, ping, TCP and DNS.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -11,14 +11,14 @@ use anyhow::{Context, Result, ensure};
 
 use crate::{Cmd, wait};
 
-/// What the tiny guest prints first and last.
+/// Console messages that mark the start or the end of one boot of the tiny guest.
 const ENDS_OF_A_BOOT: [&str; 3] = [
     "hearth-tiny: kernel is up",
     "hearth-tiny: powering off",
     "reboot: Power down",
 ];
 
-/// An open `hearth vm console`.
+/// A running `hearth vm console` process.
 #[derive(Debug)]
 pub struct Console {
     child: Child,
@@ -28,10 +28,7 @@ pub struct Console {
 }
 
 impl Console {
-    /// Starts `hearth vm console NAME`, given as `command`.
-    ///
-    /// # Errors
-    /// When it cannot be started.
+    /// Spawns `command`, which is normally `hearth vm console NAME`, and starts collecting its output.
     pub fn open(command: Cmd) -> Result<Console> {
         let errors = tempfile::tempfile()?;
         let mut child = command
@@ -44,7 +41,7 @@ impl Console {
         let seen = Arc::new(Mutex::new(vec![]));
         let mut stdout = child.stdout.take().context("no output")?;
         let sink = seen.clone();
-        // Ends when the console's process does.
+        // The thread exits when the console process closes its stdout.
         std::thread::spawn(move || {
             let mut chunk = [0; 4096];
             while let Ok(count @ 1..) = stdout.read(&mut chunk) {
@@ -63,17 +60,14 @@ impl Console {
         })
     }
 
-    /// Everything that was shown so far.
+    /// Returns all console output so far.
     #[must_use]
     pub fn text(&self) -> String {
         let seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
         String::from_utf8_lossy(&seen).into_owned()
     }
 
-    /// Types a line.
-    ///
-    /// # Errors
-    /// When the console has ended.
+    /// Types a line followed by a carriage return.
     pub fn type_line(&mut self, line: &str) -> Result<()> {
         let stdin = self.stdin.as_mut().context("the console is closed")?;
         stdin.write_all(line.as_bytes())?;
@@ -81,37 +75,33 @@ impl Console {
         stdin.flush().context("the console took no input")
     }
 
-    /// Waits until `wanted` has been shown.
-    ///
-    /// # Errors
-    /// At the limit; with what was shown.
+    /// Waits until `wanted` appears on the console. On timeout, the error includes the output so far.
     pub fn expect(&mut self, wanted: &str, seconds: u64) -> Result<()> {
         let found = wait::until(&format!("`{wanted}` on the console"), seconds, || {
             if self.text().contains(wanted) {
                 return Ok(Some(()));
             }
             if let Some(status) = self.child.try_wait()? {
-                // Its last words may still be on their way through the pipe.
+                // The last output of the process may still be in the pipe.
                 std::thread::sleep(Duration::from_millis(200));
                 ensure!(self.text().contains(wanted), "the console ended: {status}");
             }
             Ok(None)
         });
-        found.with_context(|| format!("shown so far:\n{}\nerrors:\n{}", self.text(), self.errors()))
+        found.with_context(|| format!("output so far:\n{}\nerrors:\n{}", self.text(), self.errors()))
     }
 
-    /// Signs in as `root` (the tiny image asks for no password on its console).
-    ///
-    /// # Errors
-    /// When there is no prompt.
+    /// Waits for the login prompt of host `name` and logs in as `root`. The tiny image needs no password on
+    /// its console.
     pub fn log_in(&mut self, name: &str) -> Result<()> {
         self.expect_prompt(&format!("{name} login:"))?;
-        // A shell that an earlier console left open answers, too: the line is then an unknown command.
+        // If an earlier console left a shell open, `root` is just an unknown command, which is harmless.
         self.type_line("root")?;
         self.run("true").map(drop)
     }
 
-    /// The console's history reaches back beyond the last boot: only what was shown since then counts.
+    /// Waits for `prompt` in the output since the last boot. The console's history also includes earlier
+    /// boots.
     fn expect_prompt(&mut self, prompt: &str) -> Result<()> {
         let found = wait::until_ok(&format!("`{prompt}` since the last boot"), 240, || {
             let text = self.text();
@@ -122,20 +112,17 @@ impl Console {
             );
             Ok(())
         });
-        found.with_context(|| format!("shown so far:\n{}\nerrors:\n{}", self.text(), self.errors()))
+        found.with_context(|| format!("output so far:\n{}\nerrors:\n{}", self.text(), self.errors()))
     }
 
-    /// Runs one line in the guest's shell; what it printed, white space trimmed.
-    ///
-    /// # Errors
-    /// When its end is not seen in time.
+    /// Runs one line in the guest's shell, and returns its trimmed output.
     pub fn run(&mut self, line: &str) -> Result<String> {
-        // Never the same twice: a console begins with what earlier ones were shown.
+        // The markers must be unique, because a new console replays the output of earlier ones.
         let from = std::time::UNIX_EPOCH.elapsed()?.as_millis();
-        // The marker is computed in the guest, so that the echo of what was typed does not match it.
+        // The guest computes the markers, so that the echo of the typed line does not match them.
         let marker = format!("done-{}", from + 7);
         let begin = format!("begin-{}", from + 7);
-        // The shell may not be there yet right after the sign-in: type again until it starts the line.
+        // Right after login the shell may not be reading yet, so retype the line until it starts.
         for attempt in 0..5 {
             self.type_line(&format!(
                 "echo begin-$(({from} + 7)); {line}; echo done-$(({from} + 7))"
@@ -146,14 +133,14 @@ impl Console {
                 Err(_) => {}
             }
         }
-        // An attempt whose start was lost may have printed the marker already.
+        // An earlier attempt whose begin marker was lost may already have printed the end marker.
         let printed = wait::until(&format!("`{marker}` on the console"), 90, || {
             let text = self.text();
             let after = text.split_once(&begin).map_or("", |(_, after)| after);
             let shown = after.split_once(&marker).map(|(shown, _)| shown);
             Ok(shown.and_then(|shown| Some(shown.rsplit(&begin).next()?.trim().to_owned())))
         });
-        printed.with_context(|| format!("shown so far:\n{}\nerrors:\n{}", self.text(), self.errors()))
+        printed.with_context(|| format!("output so far:\n{}\nerrors:\n{}", self.text(), self.errors()))
     }
 
     fn errors(&self) -> String {
@@ -174,9 +161,6 @@ impl Drop for Console {
 }
 
 /// Waits until the guest answers a ping.
-///
-/// # Errors
-/// At the limit.
 pub fn answers_ping(address: IpAddr, seconds: u64) -> Result<()> {
     wait::until_ok(&format!("ping {address}"), seconds, || {
         Cmd::new("ping")
@@ -187,10 +171,7 @@ pub fn answers_ping(address: IpAddr, seconds: u64) -> Result<()> {
     })
 }
 
-/// Waits until the guest's echo service on TCP port 7 gives back what it was sent.
-///
-/// # Errors
-/// At the limit.
+/// Waits until the guest's echo service on TCP port 7 returns what it was sent.
 pub fn answers_echo(address: IpAddr, seconds: u64) -> Result<()> {
     wait::until_ok(&format!("echo from {address}"), seconds, || {
         let limit = Duration::from_secs(3);
@@ -199,15 +180,13 @@ pub fn answers_echo(address: IpAddr, seconds: u64) -> Result<()> {
         stream.write_all(b"from the test\n")?;
         let mut answer = [0; 14];
         stream.read_exact(&mut answer)?;
-        ensure!(&answer == b"from the test\n", "another answer: {answer:?}");
+        ensure!(&answer == b"from the test\n", "unexpected response: {answer:?}");
         Ok(())
     })
 }
 
-/// What the platform's name server says: `dig +short` with these words.
-///
-/// # Errors
-/// When it does not answer.
+/// Runs `dig +short` with the given arguments against the platform's name server, and returns the output
+/// lines.
 pub fn dig(words: &str) -> Result<Vec<String>> {
     let output = Cmd::new("dig")
         .words("@127.0.0.1 -p 5300 +short +tries=1 +time=3")

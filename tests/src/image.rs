@@ -1,4 +1,4 @@
-//! Images, built once for each state of their sources.
+//! Builds the images that tests boot, and caches them until their sources change.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -8,18 +8,13 @@ use anyhow::{Context, Result};
 
 use crate::{Cmd, programs, root, target_dir};
 
-/// The tiny guest image's file.
-///
-/// # Errors
-/// When it cannot be built; the error has the builder's own words.
+/// Returns the path of the tiny guest image, building it if necessary.
 pub fn tiny_image() -> Result<PathBuf> {
     built("tiny", "")
 }
 
-/// A guest without an operating system: it starts at once, uses no CPU, and powers off when asked to.
-///
-/// # Errors
-/// When it cannot be written.
+/// Returns an image without an operating system. Its boot sector starts at once, uses no CPU, and powers off
+/// when the ACPI power button is pressed.
 pub fn idle_image() -> Result<PathBuf> {
     #[rustfmt::skip]
     const BOOT_CODE: &[u8] = &[
@@ -47,39 +42,32 @@ pub fn idle_image() -> Result<PathBuf> {
     Ok(file)
 }
 
-/// For tests that never look inside a guest: a boot sector, which saves an emulated boot of Linux. `--full` boots it anyway.
-///
-/// # Errors
-/// When it cannot be built.
+/// Returns the image for tests that never look inside a guest. It is [`idle_image`], which avoids booting
+/// Linux under emulation, except that `--full` uses [`tiny_image`].
 pub fn light_image() -> Result<PathBuf> {
     test_env::size(idle_image as fn() -> Result<PathBuf>, tiny_image)()
 }
 
-/// Where images are kept between runs.
+/// Returns the directory in which images are cached between runs.
 pub(crate) fn directory() -> Result<PathBuf> {
     let profile_dir = target_dir()?;
     let target = profile_dir.parent().context("the target folder has no parent")?;
     Ok(target.join("test-images"))
 }
 
-/// The file of a cloud image of this Debian suite. To build it takes root and a few minutes.
-///
-/// # Errors
-/// When it cannot be built; the error has the builder's own words.
+/// Returns the path of a cloud image of the given Debian suite. Building it requires root and takes a few
+/// minutes.
 pub fn cloud_image(suite: &str) -> Result<PathBuf> {
     built("cloud", suite)
 }
 
-/// The file of a CD that installs a small system under UEFI.
-///
-/// # Errors
-/// When it cannot be built; the error has the builder's own words.
+/// Returns the path of an ISO that installs a small system under UEFI.
 pub fn installer_image() -> Result<PathBuf> {
     built("installer", "")
 }
 
-/// The image that `images/NAME/build.sh` makes. It is kept under the target folder by the hash of what it is made from, the list
-/// of its packages with it.
+/// Returns the image that `images/NAME/build.sh` produces, building it if necessary. It is cached in the
+/// target directory under a hash of its sources, including its package list.
 fn built(name: &str, suite: &str) -> Result<PathBuf> {
     let sources = Cmd::new("sh")
         .words("-c")
@@ -93,7 +81,7 @@ fn built(name: &str, suite: &str) -> Result<PathBuf> {
     let file = folder.join(format!("{name}{suite}-{}.{extension}", sources.stdout.trim()));
     let _lock = lock(&file)?;
     if !file.is_file() {
-        // The builder writes to a second name and renames: a killed build leaves no half image here.
+        // The script writes to a temporary name and then renames, so a killed build leaves no partial image.
         Cmd::new(root().join(format!("images/{name}/build.sh")))
             .env("HEARTH_DEBIAN_SUITE", suite)
             .arg(&file)
@@ -103,18 +91,14 @@ fn built(name: &str, suite: &str) -> Result<PathBuf> {
     Ok(file)
 }
 
-/// The folder with what machines are installed from: a small system without guests, with the programs as they are built.
-///
-/// # Errors
-/// When it cannot be built; the error has the builder's own words.
+/// Returns the directory of a bare-metal installation image: a small system with the current binaries and
+/// without support for guests.
 pub fn metal_image() -> Result<PathBuf> {
     metal("metal-image", "--kernel cloud --no-guests", &[])
 }
 
-/// Like [`metal_image`], with Debian's full kernel, firmware, microcode and `hearth.iso`; and root's private SSH key.
-///
-/// # Errors
-/// When it cannot be built.
+/// Like [`metal_image`], but with Debian's full kernel, firmware, microcode and `hearth.iso`. Also returns
+/// the path of root's private SSH key.
 pub fn metal_image_for_servers() -> Result<(PathBuf, PathBuf)> {
     let key = metal_key()?;
     let public = key.with_extension("pub");
@@ -144,10 +128,7 @@ fn metal_key() -> Result<PathBuf> {
     Ok(key)
 }
 
-/// Like [`metal_image`], with what guests need; and root's private SSH key.
-///
-/// # Errors
-/// As [`metal_image`].
+/// Like [`metal_image`], but able to run guests. Also returns the path of root's private SSH key.
 pub fn metal_image_with_guests() -> Result<(PathBuf, PathBuf)> {
     let key = metal_key()?;
     let public = key.with_extension("pub");
@@ -170,10 +151,8 @@ pub fn metal_image_with_guests() -> Result<(PathBuf, PathBuf)> {
     ))
 }
 
-/// Like [`metal_image_with_guests`] without the tiny image, so that no boot spends minutes on the KVM probe.
-///
-/// # Errors
-/// As [`metal_image`].
+/// Like [`metal_image_with_guests`], but without the tiny image, so that no boot spends minutes on the KVM
+/// probe.
 pub fn metal_image_for_updates() -> Result<(PathBuf, PathBuf)> {
     let key = metal_key()?;
     let public = key.with_extension("pub");
@@ -197,6 +176,8 @@ fn metal(name: &str, flags: &str, options: &[&OsStr]) -> Result<PathBuf> {
     metal_of(&programs()?, name, flags, options)
 }
 
+/// Builds a bare-metal image from the binaries in `programs`, unless the existing image is newer than all its
+/// inputs.
 fn metal_of(programs: &Path, name: &str, flags: &str, options: &[&OsStr]) -> Result<PathBuf> {
     let folder = programs.join(name);
     let _lock = lock(&folder)?;
@@ -222,7 +203,8 @@ fn metal_of(programs: &Path, name: &str, flags: &str, options: &[&OsStr]) -> Res
     Ok(folder)
 }
 
-/// Tests run side by side: the first one builds `path`, and the others wait for it.
+/// Takes an exclusive lock for building `path`. Tests run in parallel, so the first one builds it while the
+/// others wait.
 fn lock(path: &Path) -> Result<File> {
     std::fs::create_dir_all(path.parent().context("the image has no directory")?)?;
     let file = File::create(path.with_extension("lock"))?;

@@ -1,4 +1,5 @@
-//! Tests share the outcome of the KVM probe, which holds until the host reboots: where KVM hangs, the probe burns a core for 12 s.
+//! Shares the result of the KVM probe between tests. The result is valid until the host reboots. On a host
+//! where KVM hangs, each probe would occupy a core for 12 s.
 
 use std::fs;
 use std::os::unix::fs::DirBuilderExt;
@@ -10,7 +11,7 @@ use crate::image::directory;
 
 const FILE: &str = "kvm-verdict.json";
 
-/// Gives a data directory the outcome of an earlier test's probe, if there is one.
+/// Copies the result of an earlier test's probe, if there is one, into a data directory.
 pub(crate) fn load(data: &Path) -> Result<()> {
     let shared = directory()?.join(FILE);
     let own = data.join("accelerator");
@@ -21,11 +22,11 @@ pub(crate) fn load(data: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Keeps the outcome of a data directory's probe for later tests.
+/// Saves the probe result of a data directory for later tests.
 pub(crate) fn store(data: &Path) -> Result<()> {
     let own = data.join("accelerator").join(FILE);
     if own.exists() {
-        // An agent that reads half of this file probes again.
+        // The copy need not be atomic, because an agent that reads a partial file probes again.
         fs::copy(own, directory()?.join(FILE))?;
     }
     Ok(())

@@ -23,17 +23,14 @@ pub const DHCP_RANGE: [Ipv4Addr; 2] = [Ipv4Addr::new(10, 90, 0, 50), Ipv4Addr::n
 /// The cluster. `node01` is the control plane; `node02` and `node03` are compute-only, so either may be lost.
 #[derive(Debug)]
 pub struct Lan<'a> {
-    /// The machines, counted from 1.
+    /// The machines, numbered from 1.
     pub machines: &'a Machines,
     /// The first machine, on which `hearth` is signed in.
     pub control: &'a Machine,
 }
 
 impl Lan<'_> {
-    /// Starts the LAN and the cluster, with more words for `hearth up`, and runs `scenario`.
-    ///
-    /// # Errors
-    /// The scenario's own, or when the cluster does not start.
+    /// Starts the LAN and the cluster, and runs `scenario`. `up` holds extra arguments for `hearth up`.
     pub fn scenario(up: &str, scenario: impl FnOnce(&Lan<'_>) -> Result<()>) -> Result<()> {
         let needs = [
             Need::Program("dnsmasq", "dnsmasq-base"),
@@ -85,20 +82,15 @@ impl Lan<'_> {
         Ok(())
     }
 
-    /// `hearth -o json` with these words.
-    ///
-    /// # Errors
-    /// When it fails.
+    /// Runs `hearth -o json` with the given arguments, and parses the output.
     pub fn json(&self, words: &str) -> Result<Value> {
         self.control.done(&format!("-o json {words}"))?.json()
     }
 
-    /// Creates a tiny VM on a machine, with more words for `hearth vm create`, and waits until it runs. It may be migrated.
-    ///
-    /// # Errors
-    /// When it fails.
+    /// Creates a tiny VM on the given machine, with extra arguments for `hearth vm create`, and waits until
+    /// it runs. The VM can be migrated later.
     pub fn create_vm(&self, name: &str, machine: usize, words: &str) -> Result<()> {
-        // A node selector would also hold the VM there, so the other nodes are cordoned instead.
+        // A node selector would also prevent migration, so the other nodes are cordoned instead.
         let others = (1..=3).filter(|other| *other != machine);
         for other in others.clone() {
             self.control.done(&format!("node cordon node0{other}"))?;
@@ -111,10 +103,8 @@ impl Lan<'_> {
         created.map(drop)
     }
 
-    /// A shell in a tiny VM. `hostname` is what its login prompt shows: its name, or `tiny` if it got none.
-    ///
-    /// # Errors
-    /// When there is no prompt.
+    /// Opens a shell in a tiny VM. `hostname` is the name in its login prompt: the VM's name, or `tiny` if
+    /// the guest received none.
     pub fn console(&self, vm: &str, hostname: &str) -> Result<Console> {
         let mut console = Console::open(self.control.hearth(&format!("vm console {vm}")))?;
         console.log_in(hostname)?;
@@ -122,9 +112,6 @@ impl Lan<'_> {
     }
 
     /// Deletes VMs and waits until they are gone.
-    ///
-    /// # Errors
-    /// When it fails.
     pub fn delete_vms(&self, names: &[&str]) -> Result<()> {
         for name in names {
             self.control.done(&format!("vm delete {name} --wait"))?;
@@ -132,10 +119,7 @@ impl Lan<'_> {
         Ok(())
     }
 
-    /// The address that the DHCP server has leased to a MAC address.
-    ///
-    /// # Errors
-    /// When there is no such lease.
+    /// Returns the address that the DHCP server has leased to a MAC address.
     pub fn lease(&self, mac: &str) -> Result<Ipv4Addr> {
         let leases = fs::read_to_string(self.machines.path().join("leases"))?;
         let line = leases.lines().find(|line| line.contains(mac));
@@ -143,11 +127,8 @@ impl Lan<'_> {
         Ok(address.with_context(|| format!("no lease for {mac}"))?.parse()?)
     }
 
-    /// The devices, queues, addresses, routes, routing rules, NDP proxies and nftables tables of every machine. Link-local
-    /// IPv6 is left out: the kernel configures it in its own time.
-    ///
-    /// # Errors
-    /// When they cannot be listed.
+    /// Lists the devices, qdiscs, addresses, routes, routing rules, NDP proxies and nftables tables of every
+    /// machine. Link-local IPv6 is omitted, because the kernel configures it asynchronously.
     pub fn host_networks(&self) -> Result<String> {
         let script =
             "ip -br link | cut -d' ' -f1 | sort; ip -4 -br address | sort; ip -4 route show table all | sort
@@ -162,10 +143,7 @@ impl Lan<'_> {
         Ok(all)
     }
 
-    /// Waits until [`Self::host_networks`] is `before` again.
-    ///
-    /// # Errors
-    /// At the limit, with both.
+    /// Waits until [`Self::host_networks`] equals `before` again.
     pub fn nothing_is_left(&self, before: &str) -> Result<()> {
         wait::until_ok("the hosts' networks are as before", 60, || {
             let now = self.host_networks()?;

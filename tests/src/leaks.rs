@@ -1,4 +1,4 @@
-//! What a deleted VM must not leave behind: processes, taps, keys, names, files.
+//! Checks that a deleted VM leaves no processes, tap devices, Chainfire keys, DNS names or files behind.
 
 use std::fs;
 use std::path::Path;
@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 
 use crate::{Platform, guest, store, wait};
 
-/// What VMs leave in the world, as far as it can be seen from outside.
+/// The externally visible resources of VMs: network interfaces, QEMU processes and Chainfire keys.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Traces {
     interfaces: Vec<String>,
@@ -16,10 +16,7 @@ pub struct Traces {
 }
 
 impl Traces {
-    /// What is there now.
-    ///
-    /// # Errors
-    /// When the store or the system does not answer.
+    /// Captures the resources that exist now.
     pub fn of(platform: &Platform) -> Result<Traces> {
         let mut interfaces = platform.sandbox().interfaces()?;
         interfaces.sort();
@@ -30,37 +27,29 @@ impl Traces {
         })
     }
 
-    /// Waits until there is nothing but these.
-    ///
-    /// # Errors
-    /// At the limit: what there is.
+    /// Waits until the existing resources are exactly those in this snapshot.
     pub fn are_all(&self, platform: &Platform, seconds: u64) -> Result<()> {
-        wait::until_ok("nothing of deleted VMs is left", seconds, || {
+        wait::until_ok("the resources of deleted VMs are gone", seconds, || {
             let now = Traces::of(platform)?;
-            ensure!(now == *self, "there is {now:?}, and should be {self:?}");
+            ensure!(now == *self, "found {now:?}, expected {self:?}");
             Ok(())
         })
     }
 }
 
-/// Waits until a VM's name does not resolve any more.
-///
-/// # Errors
-/// When it does after ten seconds.
+/// Waits up to ten seconds until a VM's DNS name no longer resolves.
 pub fn no_name(vm: &str) -> Result<()> {
     wait::until_ok(&format!("the name of `{vm}` is gone"), 10, || {
         let found = guest::dig(&format!("{vm}.default.hearth.internal A"))?;
-        ensure!(found.is_empty(), "it is {found:?}");
+        ensure!(found.is_empty(), "it resolves to {found:?}");
         Ok(())
     })
 }
 
-/// Empties the trash, then looks for files named after one of these VMs, anywhere in the data folder.
-/// One is right to be there for a month:
-/// the agent's note of the highest epoch, which refuses an order from before the deletion. It must hold nothing else.
+/// Empties the trash, and then checks that no path in the data directory contains one of the VM IDs.
 ///
-/// # Errors
-/// Names what was found.
+/// The exception is the agent's tombstone, which is kept for a month. It records the VM's highest epoch, so
+/// that the agent rejects an assignment from before the deletion. It must not contain an assignment.
 pub fn no_file_names(platform: &Platform, ids: &[String]) -> Result<()> {
     empty_trash(platform)?;
     let mut found = vec![];
@@ -74,15 +63,12 @@ pub fn no_file_names(platform: &Platform, ids: &[String]) -> Result<()> {
     Ok(())
 }
 
-/// Purges the default project's trash, and waits until the nodes have confirmed that.
-///
-/// # Errors
-/// When an item remains.
+/// Purges the default project's trash, and waits until the nodes have confirmed the purge.
 pub fn empty_trash(platform: &Platform) -> Result<()> {
     platform.hearth("trash purge --all").ok()?;
     wait::until_ok("the trash is empty", 60, || {
         let items = store::keys("/plasmavmc/v1/trash/")?;
-        ensure!(items.is_empty(), "it has {items:?}");
+        ensure!(items.is_empty(), "the trash contains {items:?}");
         Ok(())
     })
 }
@@ -96,7 +82,7 @@ fn is_bare_note(path: &Path) -> bool {
 }
 
 fn walk(folder: &Path, see: &mut impl FnMut(&Path)) -> Result<()> {
-    // A running platform makes and removes files while we look.
+    // A running platform may remove a directory during the walk.
     let Ok(entries) = fs::read_dir(folder) else {
         return Ok(());
     };

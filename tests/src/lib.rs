@@ -1,17 +1,24 @@
-//! Black-box tests of the built programs `hearth` and `hearthd`, and what those tests stand on.
+//! Black-box tests of the `hearth` and `hearthd` binaries, and the harness that they use.
 //!
-//! It knows the programs' command line, their documented ports, key layout and files, and nothing of their code:
-//! a test here sees what a user, `etcdctl`, `dig`, `ping` or `curl` sees.
+//! The harness knows the binaries' command line and their documented ports, key layout and files. It does not
+//! know their code, so a test sees only what a user, `etcdctl`, `dig`, `ping` or `curl` would see.
 //!
-//! Entry points: [`Platform`] (a whole platform in a sandbox of its own), [`machines::Machines`] (a cluster
-//! of several machines), [`booted::Booted`] (a machine that systemd has started), [`Sandbox`] (an empty one), [`Cmd`]
-//! (a program run under a time limit), [`wait::until`], [`guest::Console`], [`soak::run`].
+//! Entry points:
+//! - [`Platform`]: a whole platform in its own sandbox.
+//! - [`machines::Machines`]: a cluster of several hosts.
+//! - [`booted::Booted`]: a host that systemd has booted.
+//! - [`Sandbox`]: empty namespaces and a temporary directory.
+//! - [`Cmd`]: a command that runs with a timeout.
+//! - [`wait::until`], [`guest::Console`] and [`soak::run`].
 //!
-//! Invariants: every wait has a limit; each test has its own network namespace (so the default ports are free),
-//! mount namespace, data folder and sign-in file; whatever was started is killed when the sandbox is dropped, also
-//! after a failure; what a machine cannot do is printed as `SKIPPED: reason`, never passed over in silence.
+//! Invariants:
+//! - Every wait has a timeout.
+//! - Each test has its own network namespace (so the default ports are free), mount namespace, data directory
+//!   and credentials file.
+//! - Dropping the sandbox kills every process that was started in it, even after a failure.
+//! - A test that cannot run on this host prints `SKIPPED: reason` instead of passing silently.
 //!
-//! `HEARTH_TEST_KEEP=1` keeps the data folder of a test. Tests run side by side (`.config/nextest.toml`).
+//! `HEARTH_TEST_KEEP=1` keeps a test's data directory. Tests run in parallel (see `.config/nextest.toml`).
 
 pub mod backup_target;
 pub mod booted;
@@ -45,10 +52,8 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
 
-/// A program of this workspace as cargo has built it in the profile of the tests, or in the folder `HEARTH_TEST_PROGRAMS`.
-///
-/// # Errors
-/// When it has not been built; the error says what to do.
+/// Returns the path of a workspace binary. It is in `HEARTH_TEST_PROGRAMS` if that is set, and otherwise in
+/// the target directory of the tests' profile. Fails if the binary has not been built.
 pub fn program(name: &str) -> Result<PathBuf> {
     let path = programs()?.join(name);
     ensure!(
@@ -66,14 +71,17 @@ fn programs() -> Result<PathBuf> {
     }
 }
 
-/// The folder of built programs: the test's own program lies in its `deps`, and `xtask` in the folder itself.
+/// Returns the profile's output directory. A test executable is in its `deps` subdirectory, and `xtask` is
+/// directly in it.
 fn target_dir() -> Result<PathBuf> {
     let own = std::env::current_exe().context("cannot find the test program")?;
     let dir = own.ancestors().skip(1).find(|dir| !dir.ends_with("deps"));
-    Ok(dir.context("the test program lies in no folder")?.to_path_buf())
+    Ok(dir
+        .context("the test executable has no parent directory")?
+        .to_path_buf())
 }
 
-/// The workspace's root folder.
+/// Returns the workspace's root directory.
 #[must_use]
 pub fn root() -> PathBuf {
     let here = PathBuf::from(env!("CARGO_MANIFEST_DIR"));

@@ -1,4 +1,4 @@
-//! Several machines on one link: each has a network namespace, an address and a data folder of its own.
+//! Several simulated hosts on one link. Each has its own network namespace, address and data directory.
 
 use std::fs;
 use std::net::UdpSocket;
@@ -12,7 +12,7 @@ use nix::sched::{CloneFlags, setns};
 use crate::sandbox::{QEMU, is_running, send};
 use crate::{Cmd, Need, Output, Sandbox, kvm_verdict, program, tiny_image, wait};
 
-/// Lines of each log that a failed test shows.
+/// Number of lines of each log that a failed test prints.
 const TAIL_LINES: usize = 12;
 /// The size of each file system of [`Machines::scenario_in_memory`].
 pub(crate) const MEMORY_DISK_BYTES: u64 = 8 << 30;
@@ -21,40 +21,38 @@ pub(crate) const MEMORY_DISK_BYTES: u64 = 8 << 30;
 #[derive(Debug)]
 pub struct Machines {
     machines: Vec<Machine>,
-    // Last: it kills what is left.
+    // Declared last so that it is dropped last and kills any remaining processes.
     sandbox: Sandbox,
 }
 
-/// One of them.
+/// One simulated host.
 #[derive(Debug)]
 pub struct Machine {
-    /// Its address.
+    /// The machine's IP address on the link.
     pub address: String,
     data: PathBuf,
     hearth: Mutex<PathBuf>,
     image: PathBuf,
     home: PathBuf,
-    /// Holds the namespaces.
+    /// An idle process that keeps the machine's namespaces alive.
     holder: Child,
 }
 
 impl Machines {
-    /// Runs `scenario` on so many machines, of which none has anything yet, and on failure shows the ends of their logs.
-    /// Says `SKIPPED:` where this machine cannot.
-    ///
-    /// # Errors
-    /// The scenario's own.
+    /// Runs `scenario` on `count` empty machines, and prints the tails of their logs if it fails. Prints
+    /// `SKIPPED:` if this host cannot run the test.
     pub fn scenario(count: u8, needs: &[Need], scenario: impl FnOnce(&Machines) -> Result<()>) -> Result<()> {
         Self::run(count, needs, None, scenario)
     }
 
-    /// The same with each machine's files on a tmpfs of its own. The calling thread is on the link too.
+    /// Like [`Machines::scenario`], but with each machine's files on its own tmpfs. The calling thread also
+    /// gets an address on the link.
     pub(crate) fn scenario_in_memory(
         count: u8,
         needs: &[Need],
         scenario: impl FnOnce(&Machines) -> Result<()>,
     ) -> Result<()> {
-        // Hearth refuses shared volumes and backups in memory, where /tmp may be.
+        // Hearth refuses to put shared volumes and backups on a tmpfs, and /tmp may be one.
         let storage = tempfile::tempdir_in(crate::target_dir()?)?;
         Self::run(count, needs, Some(storage.path()), |machines| {
             Cmd::new("ip").words("address add 10.90.0.254/24 dev lan").ok()?;
@@ -62,7 +60,7 @@ impl Machines {
         })
     }
 
-    /// A mount that all machines of `Machines::scenario_in_memory` share, as of a NAS.
+    /// Returns a mount that all machines of `Machines::scenario_in_memory` share, like a NAS.
     #[must_use]
     pub fn storage(&self) -> PathBuf {
         self.path().join("storage")
@@ -104,38 +102,34 @@ impl Machines {
         outcome
     }
 
-    /// Saves each machine its KVM probe. This creates their data directories.
-    ///
-    /// # Errors
-    /// When a file cannot be copied.
+    /// Gives each machine the cached result of the KVM probe, so that it skips the probe. This creates the
+    /// machines' data directories.
     pub fn share_kvm_verdict(&self) -> Result<()> {
         let mut machines = self.machines.iter();
         machines.try_for_each(|machine| kvm_verdict::load(&machine.data))
     }
 
-    /// A machine, counted from 1.
-    ///
-    /// # Errors
-    /// When there are not so many.
+    /// Returns a machine by its number, starting at 1.
     pub fn get(&self, number: usize) -> Result<&Machine> {
         let machine = number.checked_sub(1).and_then(|index| self.machines.get(index));
         machine.with_context(|| format!("there is no machine {number}"))
     }
 
-    /// The folder that everything of this test is in.
+    /// Returns the directory that holds all of the test's files.
     #[must_use]
     pub fn path(&self) -> &Path {
         self.sandbox.path()
     }
 
-    /// Everything that runs, with its command line.
+    /// Returns the PID and command line of every process in the test.
     #[must_use]
     pub fn processes(&self) -> Vec<(u32, String)> {
         self.sandbox.processes()
     }
 }
 
-/// Where there are loop devices it is a file system of its own: agents purge their trash on one that is 95 % full.
+/// Mounts the shared storage. It is a separate file system if loop devices are available, because agents
+/// purge their trash on a file system that is 95 % full, as the host's may be.
 fn mount_storage(directory: &Path, at: &Path) -> Result<()> {
     let image = directory.join("ext4");
     fs::create_dir(at)?;
@@ -158,12 +152,13 @@ fn mount_storage(directory: &Path, at: &Path) -> Result<()> {
 }
 
 impl Machine {
+    /// Creates a machine's namespaces and connects it to the bridge.
     fn plug_in(sandbox: &Sandbox, number: u8, hearth: &Path, image: &Path) -> Result<Machine> {
         let home = sandbox.path().join(format!("m{number}"));
         fs::create_dir_all(&home)?;
         let anchor = home.join("anchor");
         fs::write(&anchor, "")?;
-        // The file's name on its command line lets the sandbox find it.
+        // The process has this file's path on its command line, so that the sandbox can find and kill it.
         let holder = Cmd::new("unshare")
             .words("--net --mount -- sh -c")
             .arg("ip link set lo up && touch \"$1.up\" && exec tail -f \"$1\"")
@@ -199,7 +194,7 @@ impl Machine {
         Ok(machine)
     }
 
-    /// A program on this machine.
+    /// Returns a command that runs `program` on this machine.
     #[must_use]
     pub fn run(&self, program: impl AsRef<Path>) -> Cmd {
         Cmd::new("nsenter")
@@ -231,7 +226,8 @@ impl Machine {
             .map(drop)
     }
 
-    /// From now on, commands use this `hearth` and the `hearthd` beside it. Running processes are not restarted.
+    /// Makes later commands use this `hearth` and the `hearthd` in the same directory. Running processes are
+    /// not restarted.
     pub(crate) fn install(&self, hearth: PathBuf) {
         *self.hearth.lock().unwrap_or_else(PoisonError::into_inner) = hearth;
     }
@@ -240,13 +236,14 @@ impl Machine {
         self.hearth.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// `hearth` on this machine, as its root.
+    /// Returns a `hearth` command that runs as root on this machine.
     #[must_use]
     pub fn hearth(&self, words: &str) -> Cmd {
         self.hearth_in(&self.data, words)
     }
 
-    /// The same with another data folder, whose name begins with `d` too.
+    /// Like [`Machine::hearth`], but with another data directory. Its name must also start with `d`, so that
+    /// [`Machine::cut_power`] finds its processes.
     #[must_use]
     pub fn hearth_in(&self, data: &Path, words: &str) -> Cmd {
         self.with_environment(self.run(self.installed()), data)
@@ -254,7 +251,8 @@ impl Machine {
             .limit_s(240)
     }
 
-    /// A shell script on this machine, in which `hearth` is the same as [`Machine::hearth`].
+    /// Returns a command that runs a shell script on this machine. In the script, `hearth` behaves like
+    /// [`Machine::hearth`].
     #[must_use]
     pub fn shell(&self, script: &str) -> Cmd {
         let inherited = std::env::var("PATH").unwrap_or_default();
@@ -274,40 +272,28 @@ impl Machine {
             .env("HOME", &self.home)
     }
 
-    /// Runs `hearth` once. The caller judges the exit code.
-    ///
-    /// # Errors
-    /// As [`Cmd::run`].
+    /// Runs `hearth` and returns its output, whatever the exit code.
     pub fn ask(&self, words: &str) -> Result<Output> {
         self.hearth(words).run()
     }
 
-    /// Runs `hearth` once and expects success.
-    ///
-    /// # Errors
-    /// As [`Cmd::ok`].
+    /// Runs `hearth`, and fails unless it succeeds.
     pub fn done(&self, words: &str) -> Result<Output> {
         self.hearth(words).ok()
     }
 
-    /// [`wait_for_failover`], as seen from this machine.
-    ///
-    /// # Errors
-    /// At the limit.
+    /// Calls [`wait_for_failover`] with this machine as the client.
     pub fn wait_for_failover(&self) -> Result<()> {
         wait_for_failover(|words| self.hearth(words))
     }
 
-    /// Its data folder.
+    /// Returns the machine's data directory.
     #[must_use]
     pub fn data(&self) -> &Path {
         &self.data
     }
 
-    /// The process id of one of its services.
-    ///
-    /// # Errors
-    /// When it was never started.
+    /// Returns the PID in a service's PID file. Fails if the service was never started.
     pub fn pid(&self, service: &str) -> Result<u32> {
         let text = fs::read_to_string(self.data.join(format!("run/{service}.pid")))?;
         Ok(text
@@ -317,10 +303,7 @@ impl Machine {
             .parse()?)
     }
 
-    /// The administrator's password, on the first machine.
-    ///
-    /// # Errors
-    /// On any other.
+    /// Returns the administrator's password, which only the first machine has.
     pub fn password(&self) -> Result<String> {
         let credentials = fs::read_to_string(self.data.join("admin-credentials"))?;
         let password = credentials
@@ -329,16 +312,13 @@ impl Machine {
         Ok(password.context("no password")?.to_owned())
     }
 
-    /// As if its power were cut: every process at once.
-    ///
-    /// # Errors
-    /// When one is still there after a while.
+    /// Simulates a power cut by killing all of the machine's processes.
     pub fn cut_power(&self, machines: &Machines) -> Result<()> {
         let place = self.home.display().to_string() + "/d";
         wait::until("everything on the machine has ended", 30, || {
             let mut left = machines.processes();
             left.retain(|(pid, line)| line.contains(&place) && is_running(*pid));
-            // Who starts others goes first.
+            // Kill supervisors first, so that they cannot restart the other processes.
             left.sort_by_key(|(_, line)| !line.contains("supervise"));
             for (pid, _) in &left {
                 send(*pid, nix::sys::signal::Signal::SIGKILL);
@@ -370,11 +350,8 @@ impl Drop for Machine {
     }
 }
 
-/// After a test has killed or cut off a node: waits until Chainfire and FlareDB's placement driver have leaders again, and the
-/// services answer this client.
-///
-/// # Errors
-/// At the limit.
+/// Waits until Chainfire and FlareDB's placement driver have leaders again and the services respond to this
+/// client. Call it after killing or partitioning a node.
 pub fn wait_for_failover(hearth: impl Fn(&str) -> Cmd) -> Result<()> {
     wait::until_ok("the cluster has failed over", 90, || {
         let reads = ["node machines", "iam project list", "vm list", "db list"];

@@ -1,4 +1,5 @@
-//! Emulated machines with blank disks, on the link of [`Machines`]. What they start is real: firmware, iPXE, a kernel, the installer.
+//! Emulated bare-metal machines with blank disks, on the link of [`Machines`]. They boot real firmware, iPXE,
+//! a kernel and the installer.
 
 use std::fs;
 use std::io::Write;
@@ -13,28 +14,27 @@ use serde_json::Value;
 use crate::machines::{Machine, Machines};
 use crate::{Cmd, Need};
 
-/// What leads machines to Kindling.
+/// The DHCP server that directs netbooting machines to Kindling.
 pub const NEED: Need = Need::Program("dnsmasq", "dnsmasq-base");
-/// Options of `hearth metal dhcp` for a link without another server.
+/// Options of `hearth metal dhcp` for a link that has no other DHCP server.
 pub const ADDRESSES: &str = "--first 10.90.0.100 --last 10.90.0.199";
-/// Kernel arguments for a quick emulated boot that asks no public NTP server.
+/// Kernel arguments that speed up an emulated boot and avoid contacting public NTP servers.
 pub(crate) const KERNEL_ARGS: &str =
     "console=ttyS0,115200 quiet loglevel=3 no_timer_check mitigations=off norandmaps hearth.ntp=127.0.0.1";
-/// Size of each disk: sparse files.
+/// Size of each disk. The disks are sparse files.
 const DISK_BYTES: u64 = 8 << 30;
-/// How long a machine may say nothing at all before the test gives up: emulated, and beside others, it is slow.
+/// Maximum time without console output or disk writes. It is long because emulated machines are slow,
+/// especially when tests run in parallel.
 const SILENCE: Duration = Duration::from_secs(240);
-/// How long a part of the way may take in all: a machine that fails and tries again says so each time.
+/// Maximum total time of one wait. A machine in a retry loop keeps printing, so `SILENCE` alone would never
+/// expire.
 const LIMIT: Duration = Duration::from_secs(900);
-/// A processor that QEMU emulates well, with what the programs are built for. Without the AES and carry-less multiplication
-/// instructions, emulated TLS is twelve times slower.
+/// A CPU model that QEMU emulates well, with the features that the binaries are compiled for. Without the AES
+/// and carry-less multiplication instructions, emulated TLS is twelve times slower.
 pub const CPU: &str =
     "qemu64,+svm,+npt,+cx16,+lahf_lm,+popcnt,+sse3,+ssse3,+sse4.1,+sse4.2,+rdrand,+aes,+pclmulqdq";
 
-/// Begins a cluster, and leads machines there as `docs/guides/bare-metal.md` says.
-///
-/// # Errors
-/// What the commands say.
+/// Starts a cluster on `first` and sets up netbooting from it, as described in `docs/guides/bare-metal.md`.
 pub fn lead_here(first: &Machine, files: &Path, dhcp: &str) -> Result<()> {
     first
         .hearth(&format!("up --no-first-vm --address {}", first.address))
@@ -47,18 +47,19 @@ pub fn lead_here(first: &Machine, files: &Path, dhcp: &str) -> Result<()> {
         .map(drop)
 }
 
-/// What a machine starts with.
+/// The firmware that a machine boots with.
 #[derive(Clone, Copy, Debug)]
 pub enum Firmware {
-    /// With iPXE in its network card.
+    /// BIOS, with iPXE in the network card's ROM.
     Bios,
-    /// Debian's `ovmf`; iPXE comes over the network.
+    /// UEFI from Debian's `ovmf`. iPXE is loaded over the network.
     Uefi,
-    /// The same with flash memory for its variables. Without, it keeps them in a file on the first FAT partition.
+    /// UEFI with flash memory for its variables. Without flash, OVMF stores them in a file on the first FAT
+    /// partition.
     UefiWithNvram,
 }
 
-/// What a machine's disks are attached to.
+/// A disk controller.
 #[derive(Clone, Copy, Debug)]
 pub enum Controller {
     /// virtio-blk.
@@ -69,18 +70,17 @@ pub enum Controller {
     MegaRaid,
 }
 
-/// One machine.
+/// An emulated bare-metal machine.
 #[derive(Debug)]
 pub struct Metal {
-    /// Its address on the link, and in the inventory.
+    /// The MAC address, which also identifies the machine in Kindling's inventory.
     pub mac: String,
-    /// The disks that are not virtio-blk, by serial number.
+    /// The controllers of the disks that do not use virtio-blk, by serial number.
     pub controllers: Vec<(&'static str, Controller)>,
-    /// What it starts with.
     pub firmware: Firmware,
-    /// Whether it has a card on the link, which it boots from first.
+    /// Whether the machine has a network card on the link and boots from it first.
     pub netboot: bool,
-    /// Further arguments for QEMU. Serial ports among them come before the console.
+    /// Extra QEMU arguments. Any serial ports among them are numbered before the console.
     pub devices: String,
     name: String,
     folder: PathBuf,
@@ -89,10 +89,7 @@ pub struct Metal {
 }
 
 impl Metal {
-    /// Plugs it into the link.
-    ///
-    /// # Errors
-    /// When its port cannot be made.
+    /// Creates a powered-off machine and connects its tap device to the link.
     pub fn new(machines: &Machines, number: u8, firmware: Firmware, cpus: u8) -> Result<Metal> {
         let name = format!("metal{number}");
         let folder = machines.path().join(&name);
@@ -116,10 +113,8 @@ impl Metal {
         })
     }
 
-    /// Cuts its power if it is on, and switches it on with the disks of these serial numbers. The firmware starts the last one.
-    ///
-    /// # Errors
-    /// When QEMU cannot be started.
+    /// Powers the machine on with the disks that have the given serial numbers, first cutting the power if it
+    /// is on. The last disk is the boot disk.
     pub fn switch_on(&mut self, disks: &[&str]) -> Result<()> {
         self.cut_power();
         let uefi = "-device virtio-rng-pci -fw_cfg name=opt/org.tianocore/IPv6Support,string=no";
@@ -181,16 +176,13 @@ impl Metal {
         Ok(())
     }
 
-    /// Types a line on its console.
-    ///
-    /// # Errors
-    /// When it is off.
+    /// Types a line on the console. Fails if the machine is off.
     pub fn type_line(&mut self, line: &str) -> Result<()> {
         let console = self.qemu.as_mut().and_then(|qemu| qemu.stdin.as_mut());
         Ok(writeln!(console.context("the machine is off")?, "{line}")?)
     }
 
-    /// What it has not written to its disks is lost.
+    /// Kills QEMU. Anything that the machine has not written to its disks is lost.
     pub fn cut_power(&mut self) {
         if let Some(mut qemu) = self.qemu.take() {
             let _ = qemu.kill();
@@ -198,10 +190,7 @@ impl Metal {
         }
     }
 
-    /// The file of a disk, blank when it is new.
-    ///
-    /// # Errors
-    /// When it cannot be made.
+    /// Returns the path of a disk's file, creating a blank disk if necessary.
     pub fn disk(&self, serial: &str) -> Result<PathBuf> {
         let path = self.folder.join(format!("{serial}.raw"));
         if !path.exists() {
@@ -210,30 +199,25 @@ impl Metal {
         Ok(path)
     }
 
-    /// Whether nothing was ever written to a disk.
-    ///
-    /// # Errors
-    /// As [`Metal::disk`].
+    /// Whether nothing has ever been written to a disk.
     pub fn is_untouched(&self, serial: &str) -> Result<bool> {
         Ok(fs::metadata(self.disk(serial)?)?.blocks() == 0)
     }
 
-    /// What Kindling knows of it.
-    ///
-    /// # Errors
-    /// When it knows nothing.
+    /// Returns Kindling's record of this machine, queried from `at`.
     pub fn shown(&self, at: &Machine) -> Result<Value> {
         at.done(&format!("-o json metal show {}", self.mac))?.json()
     }
 
-    /// What it has said since it was switched on.
+    /// Returns the console output since the machine was powered on.
     #[must_use]
     pub fn console(&self) -> String {
         let bytes = fs::read(self.folder.join("console")).unwrap_or_default();
         String::from_utf8_lossy(&bytes).into_owned()
     }
 
-    /// How much it has said and written: while that grows, the machine is slow, not stuck.
+    /// Returns a measure of the console output and disk writes so far. While it changes, the machine is slow
+    /// rather than stuck.
     fn progress(&self) -> u64 {
         let files = fs::read_dir(&self.folder).into_iter().flatten().flatten();
         files
@@ -242,18 +226,16 @@ impl Metal {
             .sum()
     }
 
-    /// Waits for these words on its console.
-    ///
-    /// # Errors
-    /// As [`Metal::until`].
+    /// Waits until the text appears on the console.
     pub fn until_says(&self, words: &str) -> Result<()> {
         self.until(words, || Ok(self.console().contains(words)))
     }
 
-    /// Waits until something is so, for as long as the machine gets on. An error of `is_so` counts as "not yet".
+    /// Waits until `is_so` returns true, as long as the machine keeps making progress. An error from `is_so`
+    /// counts as false.
     ///
     /// # Errors
-    /// When it does not; with the end of its console.
+    /// Fails with the tail of the console output after `SILENCE` without progress, or after `LIMIT` in total.
     pub fn until(&self, what: &str, is_so: impl Fn() -> Result<bool>) -> Result<()> {
         let begin = Instant::now();
         let mut last = self.progress();
@@ -261,7 +243,7 @@ impl Metal {
         loop {
             let why = match is_so() {
                 Ok(true) => return Ok(()),
-                Ok(false) => anyhow!("it is not so"),
+                Ok(false) => anyhow!("the condition is false"),
                 Err(error) => error,
             };
             if last != self.progress() {
@@ -273,7 +255,7 @@ impl Metal {
                 let lines: Vec<&str> = text.lines().collect();
                 let end = lines[lines.len().saturating_sub(40)..].join("\n");
                 return Err(why.context(format!(
-                    "{}, {what}: not after {:.0?}\n{end}",
+                    "{}, {what}: timed out after {:.0?}\n{end}",
                     self.name,
                     begin.elapsed()
                 )));

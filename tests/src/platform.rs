@@ -1,4 +1,4 @@
-//! A whole platform in a sandbox: `hearth up`, and what the tests ask it.
+//! A whole platform in a sandbox, started with `hearth up`, and helpers for querying it.
 
 use std::fs;
 use std::net::IpAddr;
@@ -11,10 +11,10 @@ use serde_json::Value;
 use crate::sandbox::{QEMU, is_running, send};
 use crate::{Cmd, Need, Sandbox, kvm_verdict, light_image, program, tiny_image, wait};
 
-/// Lines of each log that a failed test shows.
+/// Number of lines of each log that a failed test prints.
 const TAIL_LINES: usize = 15;
 
-/// The programs, a data folder and a sign-in file of their own.
+/// A Hearth installation for one test, with its own data directory and credentials file.
 #[derive(Debug)]
 pub struct Platform {
     sandbox: Sandbox,
@@ -25,19 +25,13 @@ pub struct Platform {
 }
 
 impl Platform {
-    /// Runs `scenario` on a platform of which nothing exists yet, and on failure shows the ends of its logs. Says
-    /// `SKIPPED:` where this machine cannot.
-    ///
-    /// # Errors
-    /// The scenario's own.
+    /// Runs `scenario` on a platform that has not been started yet, and prints the tails of its logs if the
+    /// scenario fails. Prints `SKIPPED:` if this host cannot run the test.
     pub fn scenario(needs: &[Need], scenario: impl FnOnce(&Platform) -> Result<()>) -> Result<()> {
         Platform::enter(needs)?.map_or(Ok(()), |platform| platform.run(scenario))
     }
 
-    /// As [`Platform::scenario`], with [`light_image`] as `tiny`.
-    ///
-    /// # Errors
-    /// The scenario's own.
+    /// Like [`Platform::scenario`], but registers [`light_image`] as `tiny`.
     pub fn light_scenario(needs: &[Need], scenario: impl FnOnce(&Platform) -> Result<()>) -> Result<()> {
         let Some(mut platform) = Platform::enter(needs)? else {
             return Ok(());
@@ -48,10 +42,8 @@ impl Platform {
         platform.run(scenario)
     }
 
-    /// As [`Platform::scenario`], with another build of `hearth`, which has its `hearthd` beside it.
-    ///
-    /// # Errors
-    /// The scenario's own.
+    /// Like [`Platform::scenario`], but uses another build of `hearth` and the `hearthd` in the same
+    /// directory.
     pub fn scenario_of(hearth: PathBuf, scenario: impl FnOnce(&Platform) -> Result<()>) -> Result<()> {
         Platform::enter_with(hearth, &[])?.map_or(Ok(()), |platform| platform.run(scenario))
     }
@@ -64,10 +56,10 @@ impl Platform {
         outcome
     }
 
-    /// The sandbox and its folders, with nothing started.
+    /// Enters a new sandbox without starting anything. Returns `None` if this host cannot run the test.
     ///
     /// # Errors
-    /// When the programs or the image are missing.
+    /// Fails if the binaries are missing or the image cannot be built.
     pub fn enter(needs: &[Need]) -> Result<Option<Platform>> {
         program("hearthd")?;
         Platform::enter_with(program("hearth")?, needs)
@@ -75,7 +67,8 @@ impl Platform {
 
     fn enter_with(hearth: PathBuf, needs: &[Need]) -> Result<Option<Platform>> {
         let needs: Vec<Need> = [QEMU].iter().chain(needs).copied().collect();
-        // The image first: fetching its packages needs the machine's network.
+        // Build the image before entering the sandbox, because fetching its packages needs the host's
+        // network.
         let image = tiny_image()?;
         let Some(sandbox) = Sandbox::enter(&needs)? else {
             return Ok(None);
@@ -90,48 +83,40 @@ impl Platform {
         }))
     }
 
-    /// The sandbox that it runs in.
     #[must_use]
     pub const fn sandbox(&self) -> &Sandbox {
         &self.sandbox
     }
 
-    /// The image file that `hearth up` registers as `tiny`.
+    /// Returns the image file that `hearth up` registers as `tiny`.
     #[must_use]
     pub fn image(&self) -> &Path {
         &self.image
     }
 
-    /// The data folder.
     #[must_use]
     pub fn data(&self) -> &Path {
         &self.data
     }
 
-    /// `hearth up` with more words.
-    ///
-    /// # Errors
-    /// When it fails.
+    /// Runs `hearth up` with extra arguments.
     pub fn up(&self, words: &str) -> Result<()> {
         kvm_verdict::load(&self.data)?;
         self.up_command(words).ok()?;
-        // Only Linux passes the probe.
+        // Only a Linux image can pass the KVM probe, so the result for any other image must not be shared.
         if self.boots_linux {
             kvm_verdict::store(&self.data)?;
         }
         Ok(())
     }
 
-    /// Imports [`light_image`] as `light`.
-    ///
-    /// # Errors
-    /// When it fails.
+    /// Imports [`light_image`] under the name `light`.
     pub fn import_light_image(&self) -> Result<()> {
         let import = self.hearth("image import --name light");
         import.arg(light_image()?).ok().map(drop)
     }
 
-    /// `hearth up` with more words, not yet run.
+    /// Returns a `hearth up` command with extra arguments, without running it.
     #[must_use]
     pub fn up_command(&self, words: &str) -> Cmd {
         self.hearth("up --data-dir")
@@ -140,16 +125,13 @@ impl Platform {
             .limit_s(300)
     }
 
-    /// `hearth` with these words, signed in as whoever `hearth up` signed in.
+    /// Returns a `hearth` command that uses the login created by `hearth up`.
     #[must_use]
     pub fn hearth(&self, words: &str) -> Cmd {
         self.hearth_as("root", words)
     }
 
-    /// The access token of whoever `hearth up` signed in.
-    ///
-    /// # Errors
-    /// Before that.
+    /// Returns the access token of the login created by `hearth up`.
     pub fn access_token(&self) -> Result<String> {
         let context = fs::read_to_string(self.sandbox().path().join("root.toml"))?;
         let token = context
@@ -158,7 +140,7 @@ impl Platform {
         Ok(token.context("no token")?.trim_matches('"').to_owned())
     }
 
-    /// `hearth` with these words and a sign-in file of its own: another person at another desk.
+    /// Returns a `hearth` command that uses a separate credentials file for `who`, to act as another user.
     #[must_use]
     pub fn hearth_as(&self, who: &str, words: &str) -> Cmd {
         Cmd::new(&self.hearth)
@@ -170,69 +152,50 @@ impl Platform {
             .limit_s(120)
     }
 
-    /// `hearth -o json` with these words.
-    ///
-    /// # Errors
-    /// When it fails or prints no JSON.
+    /// Runs `hearth -o json` with the given arguments, and parses the output.
     pub fn json(&self, words: &str) -> Result<Value> {
         self.hearth("-o json").words(words).ok()?.json()
     }
 
     /// Runs a command that creates an API key or a TSIG key, and returns the key's secret.
-    ///
-    /// # Errors
-    /// When it fails or prints no secret.
     pub fn create_key(&self, words: &str) -> Result<String> {
         let key = self.json(words)?;
         Ok(key["secret"].as_str().context("no secret")?.to_owned())
     }
 
-    /// `hearth quota show` for VMs, volumes and addresses: without backups and the trash, which outlive them.
-    ///
-    /// # Errors
-    /// When it fails.
+    /// Returns `hearth quota show` for VMs, volumes and addresses. Backups and the trash are omitted, because
+    /// they outlive those resources.
     pub fn allocations(&self) -> Result<Value> {
         let mut quota = self.json("quota show")?;
         quota["resources"] = Value::Null;
         Ok(quota)
     }
 
-    /// `hearth vm show`.
-    ///
-    /// # Errors
-    /// When it fails.
+    /// Returns the output of `hearth vm show`.
     pub fn vm(&self, name: &str) -> Result<Value> {
         self.json(&format!("vm show {name}"))
     }
 
-    /// Waits until a VM is in `state` and no change is outstanding.
-    ///
-    /// # Errors
-    /// At the limit: what `hearth vm show` says.
+    /// Waits until a VM is in `state` and its latest generation has been observed.
     pub fn settled(&self, name: &str, state: &str, seconds: u64) -> Result<()> {
         wait::until_ok(&format!("`{name}` is {state}"), seconds, || {
             let vm = self.vm(name)?;
             let seen = vm["observed_generation"].as_u64() >= vm["generation"].as_u64();
-            anyhow::ensure!(vm["state"] == state && seen, "it is {vm}");
+            anyhow::ensure!(vm["state"] == state && seen, "the VM is {vm}");
             Ok(())
         })
     }
 
-    /// Waits until a VM runs after a restart of the platform. Its record says `running` all along, so it needs a process too.
-    ///
-    /// # Errors
-    /// At the limit.
+    /// Waits until a VM is running after a platform restart. Its record says `running` throughout, so this
+    /// also waits for its QEMU process.
     pub fn runs_again(&self, name: &str) -> Result<()> {
         let vm = self.vm(name)?;
         let id = vm["id"].as_str().context("no id")?;
-        wait::until_ok("the guest is back", 120, || self.guest(id).map(drop))?;
+        wait::until_ok("the guest has a QEMU process", 120, || self.guest(id).map(drop))?;
         self.settled(name, "running", 120)
     }
 
-    /// The address of a VM.
-    ///
-    /// # Errors
-    /// When it has none.
+    /// Returns a VM's IP address.
     pub fn address(&self, name: &str) -> Result<IpAddr> {
         let vm = self.vm(name)?;
         let text = vm["address"].as_str();
@@ -240,10 +203,8 @@ impl Platform {
         Ok(text.parse()?)
     }
 
-    /// The process of a service (`chainfire-1`, `aegis`, `agent-node01`...), from its pid file.
-    ///
-    /// # Errors
-    /// When it does not run.
+    /// Returns the PID of a service, such as `chainfire-1`, `aegis` or `agent-node01`. Fails if the service
+    /// is not running.
     pub fn pid(&self, service: &str) -> Result<u32> {
         let file = self.data.join(format!("run/{service}.pid"));
         let text = fs::read_to_string(&file).with_context(|| format!("cannot read {}", file.display()))?;
@@ -253,10 +214,8 @@ impl Platform {
         Ok(pid)
     }
 
-    /// Ends a service with `signal`, and waits until the supervisor has restarted it and every service is ready.
-    ///
-    /// # Errors
-    /// When it does not come back.
+    /// Stops a service with `signal`, and waits until the supervisor has restarted it and every service is
+    /// ready.
     pub fn restart(&self, service: &str, signal: Signal) -> Result<()> {
         let old = self.pid(service)?;
         println!("{signal} to {service}");
@@ -267,7 +226,7 @@ impl Platform {
         self.is_healthy(90)
     }
 
-    /// The QEMU processes: pid and command line.
+    /// Returns the PID and command line of every QEMU process.
     #[must_use]
     pub fn guests(&self) -> Vec<(u32, String)> {
         let mut all = self.sandbox.processes();
@@ -279,10 +238,7 @@ impl Platform {
         all
     }
 
-    /// The pid of one VM's QEMU.
-    ///
-    /// # Errors
-    /// When there is not exactly one.
+    /// Returns the PID of a VM's QEMU. Fails unless there is exactly one.
     pub fn guest(&self, vm_id: &str) -> Result<u32> {
         let all = self.guests();
         let mut own = all.iter().filter(|(_, line)| line.contains(vm_id));
@@ -292,17 +248,14 @@ impl Platform {
         }
     }
 
-    /// Waits until every service says that it is ready (`hearth status --local` ends with code 0).
-    ///
-    /// # Errors
-    /// At the limit: what `hearth status` says.
+    /// Waits until every service reports that it is ready, which is when `hearth status --local` succeeds.
     pub fn is_healthy(&self, seconds: u64) -> Result<()> {
         wait::until_ok("every service is ready", seconds, || {
             self.hearth("status --local").ok().map(drop)
         })
     }
 
-    /// Prints the end of every log.
+    /// Prints the tail of every log.
     pub fn show_logs(&self) {
         println!("--- logs of {}", self.data.display());
         let Ok(entries) = fs::read_dir(self.data.join("log")) else {
@@ -321,7 +274,7 @@ impl Platform {
 
 impl Drop for Platform {
     fn drop(&mut self) {
-        // The quiet way first; the sandbox kills what is left.
+        // Try a graceful shutdown first. The sandbox then kills whatever is left.
         if !self.data.join("conf").exists() {
             return;
         }

@@ -1,4 +1,4 @@
-//! Commands that are repeated until what stands in their way has passed.
+//! Retries commands that fail with a transient error.
 
 use std::time::Duration;
 
@@ -6,16 +6,15 @@ use anyhow::{Context, Result, ensure};
 
 use crate::{Cmd, Output};
 
-/// A request is repeated this often before the test gives up on it.
 const ATTEMPTS: u32 = 30;
-/// Exit codes that say "not now": unavailable, deadline exceeded, conflict, failed precondition.
+/// Exit codes of transient errors: unavailable, deadline exceeded, conflict and failed precondition.
 const NOT_NOW: [i32; 4] = [10, 11, 7, 8];
 
-/// Runs a command until it succeeds; how often it was repeated. Whatever fails must say so clearly, and be of a kind
-/// that passes; `done` says which failure means that an earlier attempt had done it.
+/// Runs a command until it succeeds, and returns the number of retries. `done` identifies a failure which
+/// shows that an earlier attempt took effect; such a failure counts as success.
 ///
 /// # Errors
-/// When it has not succeeded in the end, or fails in another way.
+/// Fails if the attempts run out, or if a failure is not transient or has no error message.
 pub fn repeat(command: impl Fn() -> Cmd, done: impl Fn(&Output) -> bool) -> Result<u32> {
     let mut last = None;
     for attempt in 0..ATTEMPTS {
@@ -29,7 +28,7 @@ pub fn repeat(command: impl Fn() -> Cmd, done: impl Fn(&Output) -> bool) -> Resu
                 && ["error: ", r#"{"error":"#]
                     .iter()
                     .any(|form| output.stderr.contains(form)),
-            "not a clear `not now`: {output}"
+            "not a transient error with a message: {output}"
         );
         last = Some(output);
         std::thread::sleep(Duration::from_secs(1));

@@ -1,4 +1,5 @@
-//! A world of its own for one test: network, mounts, a data folder, and nothing left afterwards.
+//! Isolates one test in its own network and mount namespaces and temporary directory, and cleans up
+//! afterwards.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -14,30 +15,28 @@ use tempfile::TempDir;
 
 use crate::Cmd;
 
-/// What a test cannot do without, besides root and namespaces.
+/// A prerequisite of a test, in addition to root and namespaces.
 #[derive(Debug, Clone, Copy)]
 pub enum Need {
-    /// A program of `PATH`, and the Debian package that has it.
+    /// A program in `PATH`, and the Debian package that provides it.
     Program(&'static str, &'static str),
 }
 
-/// QEMU with which guests are run.
+/// The QEMU binary that runs guests.
 pub(crate) const QEMU: Need = Need::Program("qemu-system-x86_64", "qemu-system-x86");
 
-/// The calling thread's new world. Programs and threads that it starts are in it too.
+/// The namespaces that the calling thread has entered. Processes and threads that it starts inherit them.
 #[derive(Debug)]
 pub struct Sandbox {
     dir: Option<TempDir>,
     path: PathBuf,
+    /// Inode number of the network namespace.
     network: u64,
 }
 
 impl Sandbox {
-    /// Moves the calling thread into a network and a mount namespace of its own, with `lo` up. `None`, with the
-    /// reason printed as `SKIPPED:`, when this machine cannot run the test.
-    ///
-    /// # Errors
-    /// When namespaces are to be had but cannot be set up.
+    /// Moves the calling thread into new network and mount namespaces, with `lo` up. Prints `SKIPPED:` with
+    /// the reason and returns `None` if this host cannot run the test.
     pub fn enter(needs: &[Need]) -> Result<Option<Sandbox>> {
         if !enter_namespaces(needs) {
             return Ok(None);
@@ -45,7 +44,7 @@ impl Sandbox {
         let private = MsFlags::MS_REC | MsFlags::MS_PRIVATE;
         mount(None::<&str>, "/", None::<&str>, private, None::<&str>)
             .context("cannot make the mounts private")?;
-        // Tests stop and kill guards, which must not reset the real machine.
+        // Hide the watchdog, because tests stop and kill guards, which must not reset the real host.
         if Path::new("/dev/watchdog").exists() {
             mount(
                 Some("/dev/null"),
@@ -56,15 +55,16 @@ impl Sandbox {
             )
             .context("cannot hide the watchdog")?;
         }
-        // What killed processes leave in shared memory goes with the namespace.
+        // With a private /dev/shm, shared memory that killed processes leave behind is freed with the
+        // namespace.
         if !crate::root().starts_with("/dev/shm") {
             let tmpfs = Some("tmpfs");
             mount(tmpfs, "/dev/shm", tmpfs, MsFlags::empty(), None::<&str>)
                 .context("cannot mount /dev/shm")?;
         }
-        // /sys goes on showing the network outside, as under `unshare --net`: nothing may rely on it.
+        // /sys still shows the host's network, as it does under `unshare --net`, so nothing may rely on it.
         Cmd::new("ip").words("link set lo up").ok()?;
-        // A short path: sockets below it have names of at most 107 bytes.
+        // Keep the path short, because Unix socket paths are limited to 107 bytes.
         let mut dir = tempfile::Builder::new().prefix("hearth-").tempdir_in("/tmp")?;
         dir.disable_cleanup(std::env::var_os("HEARTH_TEST_KEEP").is_some());
         Ok(Some(Sandbox {
@@ -74,16 +74,13 @@ impl Sandbox {
         }))
     }
 
-    /// The test's folder.
+    /// Returns the test's temporary directory.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Mounts a memory file system of `bytes` at `path`, seen by this test only.
-    ///
-    /// # Errors
-    /// What the system says.
+    /// Mounts a tmpfs of `bytes` at `path`, visible only to this test.
     pub fn mount_small(&self, path: &Path, bytes: u64) -> Result<()> {
         fs::create_dir_all(path)?;
         let size = format!("size={bytes}");
@@ -97,8 +94,9 @@ impl Sandbox {
         .with_context(|| format!("cannot mount a small file system at {}", path.display()))
     }
 
-    /// Every process that was started in here and still runs, with its command line. Without `nft`: agents look at the guests'
-    /// rules every few seconds by a run of it that lasts a moment.
+    /// Returns the PID and command line of every running process that is in the sandbox's network namespace
+    /// or has its directory on the command line. `nft` is omitted, because agents run it briefly every few
+    /// seconds to check the guests' rules.
     #[must_use]
     pub fn processes(&self) -> Vec<(u32, String)> {
         let own = std::process::id();
@@ -116,10 +114,7 @@ impl Sandbox {
             .collect()
     }
 
-    /// Kills every process in here.
-    ///
-    /// # Errors
-    /// When one is still there ten seconds later.
+    /// Kills every process in the sandbox. Fails if one is still running after ten seconds.
     pub fn kill_all(&self) -> Result<()> {
         let begin = Instant::now();
         loop {
@@ -130,7 +125,7 @@ impl Sandbox {
             if begin.elapsed() > Duration::from_secs(10) {
                 bail!("cannot kill {left:?}");
             }
-            // Who starts others goes first.
+            // Kill supervisors first, so that they cannot restart the other processes.
             left.sort_by_key(|(_, line)| !line.contains("supervise"));
             for (pid, _) in left {
                 send(pid, Signal::SIGKILL);
@@ -149,10 +144,7 @@ impl Sandbox {
         }
     }
 
-    /// Names of the network interfaces in here, but for `lo`.
-    ///
-    /// # Errors
-    /// When they cannot be listed.
+    /// Returns the names of the sandbox's network interfaces, except `lo`.
     pub fn interfaces(&self) -> Result<Vec<String>> {
         let table = fs::read_to_string("/proc/thread-self/net/dev")?;
         let names = table.lines().filter_map(|line| line.split_once(':'));
@@ -168,24 +160,25 @@ impl Drop for Sandbox {
         if let Err(error) = self.kill_all() {
             eprintln!("{error:#}");
         }
-        // Taps and rules go with the last process of the namespaces. Mounts would, too, but they hold the folder.
+        // Tap devices and rules disappear with the last process in the namespaces. Mounts would too, but they
+        // must be removed now so that the directory can be deleted.
         self.unmount();
         if let Some(dir) = self.dir.take()
             && let Err(error) = dir.close()
         {
-            eprintln!("{} stays behind: {error}", self.path.display());
+            eprintln!("cannot remove {}: {error}", self.path.display());
         }
     }
 }
 
-/// Sends a signal; a process that is gone already is none of our business.
+/// Sends a signal, ignoring a process that has already exited.
 pub fn send(pid: u32, signal: Signal) {
     if let Ok(pid) = i32::try_from(pid) {
         let _ = kill(Pid::from_raw(pid), signal);
     }
 }
 
-/// False also for a process that has ended and was not reaped yet.
+/// Whether the process exists and is not a zombie.
 #[must_use]
 pub fn is_running(pid: u32) -> bool {
     fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| {

@@ -1,22 +1,22 @@
-//! The store as Debian's `etcdctl` sees it, in plain text on loopback.
+//! Access to Chainfire through Debian's `etcdctl`, in plaintext over loopback.
 
 use anyhow::Result;
 
 use crate::{Cmd, Need};
 
-/// The three members that `hearth up` starts.
+/// Client addresses of the three members that `hearth up` starts.
 pub const MEMBERS: [&str; 3] = ["127.0.0.1:2379", "127.0.0.1:2381", "127.0.0.1:2383"];
 
-/// What tests that use this module need.
+/// The prerequisite of tests that use this module.
 pub const NEED: Need = Need::Program("etcdctl", "etcd-client");
 
-/// `etcdctl` for all three members.
+/// Returns an `etcdctl` command for all three members.
 #[must_use]
 pub fn etcdctl() -> Cmd {
     at(&MEMBERS)
 }
 
-/// `etcdctl` for some of them.
+/// Returns an `etcdctl` command for the given members.
 #[must_use]
 pub fn at(endpoints: &[&str]) -> Cmd {
     Cmd::new("etcdctl")
@@ -24,20 +24,14 @@ pub fn at(endpoints: &[&str]) -> Cmd {
         .arg(format!("--endpoints={}", endpoints.join(",")))
 }
 
-/// The keys below `prefix`, in order.
-///
-/// # Errors
-/// When the store does not answer.
+/// Returns the keys that start with `prefix`, in order.
 pub fn keys(prefix: &str) -> Result<Vec<String>> {
     let output = etcdctl().words("get --prefix --keys-only").arg(prefix).ok()?;
     let lines = output.stdout.lines().filter(|line| !line.is_empty());
     Ok(lines.map(str::to_owned).collect())
 }
 
-/// Every key of PlasmaVMC that speaks of a VM or of its address or name.
-///
-/// # Errors
-/// When the store does not answer.
+/// Returns every PlasmaVMC key that refers to a VM, or to a VM's address or name.
 pub fn keys_of_vms() -> Result<Vec<String>> {
     let tables = ["vms", "assign", "addresses", "vmnames", "names", "observed"];
     let prefixes = tables.map(|table| format!("/plasmavmc/v1/{table}/"));

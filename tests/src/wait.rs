@@ -1,23 +1,17 @@
-//! [`test_env::wait`] for scenarios, which return `anyhow` errors and count in seconds.
+//! Wrappers of [`test_env::wait`] for scenarios, which use `anyhow` errors and timeouts in seconds.
 
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use test_env::wait::try_until;
 
-/// Polls until `found` returns a value, for at most `seconds`.
-///
-/// # Errors
-/// At the limit, with the last error of `found`.
+/// Polls until `found` returns a value, for at most `seconds`. On timeout, returns the last error.
 pub fn until<T>(what: &str, seconds: u64, mut found: impl FnMut() -> Result<Option<T>>) -> Result<T> {
     let check = || found()?.context("the last check found nothing");
     Ok(try_until(what, Duration::from_secs(seconds), check)?)
 }
 
-/// Polls until `check` succeeds, for at most `seconds`.
-///
-/// # Errors
-/// At the limit, with the last error of `check`.
+/// Polls until `check` succeeds, for at most `seconds`. On timeout, returns the last error.
 pub fn until_ok(what: &str, seconds: u64, check: impl FnMut() -> Result<()>) -> Result<()> {
     Ok(try_until(what, Duration::from_secs(seconds), check)?)
 }

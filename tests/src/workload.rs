@@ -8,10 +8,10 @@ use anyhow::{Context, Result, ensure};
 
 use crate::wait;
 
-/// One step of a client, given its number.
+/// One step of a client. The argument is the step number.
 pub type Step<'a> = &'a (dyn Fn(usize) -> Result<()> + Sync);
 
-/// Running clients.
+/// A set of running clients and their progress.
 #[derive(Debug)]
 pub struct Workload {
     completed: Vec<AtomicUsize>,
@@ -19,10 +19,11 @@ pub struct Workload {
 }
 
 impl Workload {
-    /// Repeats each client's step in a thread of its own while `faults` runs. Returns how many steps each has completed.
+    /// Repeats each client's step on its own thread while `faults` runs. Returns the number of steps that
+    /// each client completed.
     ///
     /// # Errors
-    /// That of a step, or else of `faults`.
+    /// Returns the error of a failed step if there is one, and otherwise the error of `faults`.
     pub fn during<const N: usize>(
         clients: [Step<'_>; N],
         faults: impl FnOnce(&Workload) -> Result<()>,
@@ -36,6 +37,7 @@ impl Workload {
             let threads: Vec<_> = clients
                 .map(|(step, completed)| scope.spawn(move || workload.run(step, completed)))
                 .collect();
+            // Stop the clients even if `faults` panics, or the scope would wait for them forever.
             let outcome = catch_unwind(AssertUnwindSafe(|| {
                 workload.advances().and_then(|()| faults(workload))
             }));
@@ -49,10 +51,7 @@ impl Workload {
         })
     }
 
-    /// Waits until every client has completed another step.
-    ///
-    /// # Errors
-    /// When one has failed or hangs.
+    /// Waits until every client has completed another step. Fails if a client has failed or hangs.
     pub fn advances(&self) -> Result<()> {
         let counts = || self.completed.iter().map(|count| count.load(SeqCst));
         let before: Vec<_> = counts().collect();

@@ -1,7 +1,8 @@
-//! `cargo xtask attacks`: does each attack on Aegis succeed where its defence is taken out?
+//! `cargo xtask attacks`: checks that each of Aegis's attack tests fails when its defence is disabled.
 //!
-//! A copy of Aegis's crates below `target/attacks` gets a switch at each defence of `xtask/defences.toml`, and is built once. Each
-//! test must pass there as it is, and fail with its switch. It is not a part of `ci`: what it checks are the tests.
+//! Aegis's crates are copied to `target/attacks`, a run-time switch is patched into each defence listed in
+//! `xtask/defences.toml`, and the copy is built once. Each test must pass with its defence enabled and fail
+//! with it disabled. This is not part of `ci`, because it checks the tests rather than the product.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -15,6 +16,7 @@ use crate::mutants::copy;
 use crate::root;
 
 const AEGIS: &str = "crates/aegis";
+/// Environment variable that holds the number of the group whose defence is disabled.
 const SWITCH: &str = "AEGIS_WITHOUT";
 
 #[derive(Deserialize)]
@@ -24,11 +26,16 @@ struct Defences {
 
 #[derive(Deserialize)]
 struct Defence {
+    /// Number of the attack group that this defence protects against.
     group: u32,
     /// The test's module and function.
     test: (String, String),
+    /// The source file, relative to Aegis's directory.
     file: String,
+    /// The code to replace. It must occur exactly once in the file.
     code: String,
+    /// The replacement. `SAME` expands to `code`, and `OFF` to a condition that is true while this defence is
+    /// disabled.
     without: String,
 }
 
@@ -38,7 +45,7 @@ fn defences() -> Result<Vec<Defence>> {
 }
 
 impl Defence {
-    /// Its file below `crates`, with the switch.
+    /// Returns the defence's source file under `crates` with the switch patched in.
     fn switched(&self, crates: &Path) -> Result<String> {
         let text = fs::read_to_string(crates.join(&self.file))?;
         let places = text.matches(&self.code).count();
@@ -121,7 +128,7 @@ fn cargo(folder: &Path) -> Command {
     cargo
 }
 
-/// The workspace as links, but for Aegis.
+/// Builds a workspace in `dir` that has a patched copy of Aegis and symlinks to everything else.
 fn prepare(folder: &Path, defences: &[Defence]) -> Result<()> {
     if folder.exists() {
         fs::remove_dir_all(folder)?;
@@ -137,7 +144,7 @@ fn prepare(folder: &Path, defences: &[Defence]) -> Result<()> {
         }
     }
     for entry in fs::read_dir(&aegis)? {
-        // With a version of their own, what is built of them is never taken for the real crates.
+        // A distinct version keeps cargo from confusing the weakened build artifacts with the real crates.
         let manifest = entry?.path().join("Cargo.toml");
         if let Ok(text) = fs::read_to_string(&manifest) {
             fs::write(

@@ -1,8 +1,10 @@
-//! The project's own tools: `cargo xtask ci|release|tidy|sim|soak|bench|mutants|attacks`.
+//! Developer tools: `cargo xtask ci|release|tidy|sim|soak|bench|mutants|attacks`.
 //!
-//! What it is: the checks and measurements that need more than `cargo test`. `./test` runs most of them.
-//! Does not know: which of them make up a test level; that is `hearth-ci` (`xtask/ci`).
+//! This crate holds the checks and measurements that need more than `cargo test`. `./test` runs most of them.
+//! It does not know which of them make up a test level; `hearth-ci` (`xtask/ci`) decides that.
+//!
 //! Entry points: `tidy::run`, `sim::run`, `bench::run`.
+//!
 //! Invariants: a check that fails exits with a non-zero status.
 
 use std::ffi::OsString;
@@ -67,7 +69,7 @@ fn main() -> Result<std::process::ExitCode> {
     }
 }
 
-/// Becomes a script of the workspace, and returns only if that fails.
+/// Replaces this process with a script from the workspace. Returns only if `exec` fails.
 fn exec(script: &str, args: &[OsString]) -> anyhow::Error {
     std::process::Command::new(root().join(script))
         .args(args)

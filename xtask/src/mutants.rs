@@ -1,8 +1,8 @@
-//! `cargo xtask mutants`: does the comparison with other name servers find planted bugs?
+//! `cargo xtask mutants`: checks that the differential test against other name servers detects injected bugs.
 //!
-//! Each bug is a change of one place of FlashDNS's answer code, made in a copy of its crate below
-//! `target/mutants`; the differential test must fail there, and must pass without a bug. It needs NSD, Knot
-//! or BIND, and takes a few seconds for each bug. `./test --full --part mutants` runs it.
+//! Each bug changes one place in FlashDNS's answer code, in a copy of the crate under `target/mutants`. The
+//! differential test must fail with each bug and pass without any. It needs NSD, Knot or BIND, and takes a
+//! few seconds per bug. `./test --full --part mutants` runs it.
 
 use std::{
     fs,
@@ -16,13 +16,14 @@ use anyhow::{Context, Result, bail, ensure};
 use crate::root;
 
 const CRATE: &str = "crates/flashdns/flashdns-core";
-/// The only crates of the workspace that a core can depend on.
+/// The base crates, which are the only workspace crates that a core crate may depend on.
 const BASE: &str = "crates/base";
-/// What a comparison that found something says.
+/// Text that the differential test prints when it finds a difference.
 const FOUND: &str = "unexplained differences";
+/// Text that the differential test prints when it has compared against at least one server.
 const COMPARED: &str = "answers of";
 
-/// A bug: what it does, the file below `src`, the text there, and what is put in its place.
+/// An injected bug: its description, the file under `src`, the original text, and the replacement.
 type Bug = (&'static str, &'static str, &'static str, &'static str);
 
 const BUGS: &[Bug] = &[
@@ -83,7 +84,7 @@ const BUGS: &[Bug] = &[
     ),
 ];
 
-/// Runs the comparison without a bug and with each.
+/// Runs the differential test on the original code, and then once with each bug.
 pub(crate) fn run() -> Result<()> {
     let folder = root().join("target/mutants");
     let original = compare(&folder, None)?;
@@ -107,7 +108,8 @@ pub(crate) fn run() -> Result<()> {
     Ok(())
 }
 
-/// Builds the copy with a bug and runs the comparison: whether it passed, and what it said.
+/// Builds the copy, with `bug` if given, and runs the differential test. Returns whether it passed, and its
+/// output.
 fn compare(folder: &Path, bug: Option<&Bug>) -> Result<(bool, String)> {
     prepare(folder, bug)?;
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
@@ -136,7 +138,7 @@ fn compare(folder: &Path, bug: Option<&Bug>) -> Result<(bool, String)> {
     ))
 }
 
-/// A workspace of the one crate.
+/// Creates a workspace whose only member is a copy of the crate, with `bug` applied if given.
 fn prepare(folder: &Path, bug: Option<&Bug>) -> Result<()> {
     if folder.exists() {
         fs::remove_dir_all(folder)?;
@@ -159,7 +161,7 @@ fn prepare(folder: &Path, bug: Option<&Bug>) -> Result<()> {
     Ok(())
 }
 
-/// The source file with the bug in it.
+/// Returns the source file with the bug applied.
 fn mutated((name, file, before, after): &Bug) -> Result<String> {
     let code = fs::read_to_string(root().join(CRATE).join("src").join(file))?;
     let matches = code.matches(before).count();

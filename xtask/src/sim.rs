@@ -1,8 +1,10 @@
-//! `cargo xtask sim`: the simulations, from one seed to thousands: of consensus alone, of Chainfire's members, of a FlareDB
-//! region's replicas, of FlareDB's stores with many regions, and of the rule by which no disk is open twice.
+//! `cargo xtask sim`: runs the deterministic simulations, with one seed or thousands. They cover consensus
+//! alone, Chainfire's members, the replicas of a FlareDB region, FlareDB's stores with many regions, and the
+//! fencing rule that no disk is open twice.
 //!
-//! Without `--seed` it is what CI runs: seeds for three and for five members, then every planted bug. It fails when a
-//! seed fails, when a kind of fault never happened, or when a planted bug was not found within its budget.
+//! Without `--seed`, it does what CI does: it runs seeds with three and with five members, and then searches
+//! for every planted bug. It fails if a seed fails, if some kind of fault never occurred, or if a planted bug
+//! is not found within its seed budget.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
@@ -10,11 +12,11 @@ use std::time::Instant;
 use anyhow::{Context, Result, anyhow, bail};
 use testkit::sim::{self, Fault, Faults, Report, Summary, registers};
 
-/// Fewer seeds than this need not contain every kind of fault.
+/// Minimum number of seeds for which every kind of fault is required to occur.
 const SEEDS_FOR_ALL_FAULTS: u64 = 100;
-/// Of 10 seeds, how many run with three members; the others run with five.
+/// Tenths of the seeds that run with three members. The rest run with five.
 const THREE_MEMBERS_OF_TEN: u64 = 6;
-/// Seeds of a nightly run.
+/// Number of seeds in a nightly run.
 const NIGHTLY_SEEDS: u64 = 10_000;
 
 /// What is simulated.
@@ -59,7 +61,7 @@ pub(crate) struct Args {
     jobs: Option<usize>,
 }
 
-/// A bug of either system.
+/// A bug that can be planted in one of the simulated systems.
 #[derive(Debug, Clone, Copy)]
 enum Bug {
     Registers(registers::Bug),
@@ -82,6 +84,7 @@ impl Bug {
 }
 
 impl System {
+    /// Returns the system's planted bugs, each with the number of seeds within which it must be found.
     fn bugs(self) -> Vec<(Bug, u64)> {
         match self {
             System::Registers => registers::Bug::ALL
@@ -145,7 +148,7 @@ impl System {
         summary.map_err(|failure| anyhow!(failure))
     }
 
-    /// Kinds of events of its own that a run must contain.
+    /// Returns the system-specific kinds of event that a run must contain.
     fn kinds(self) -> &'static [&'static str] {
         match self {
             System::Registers | System::FlareDb => &[],
@@ -155,17 +158,17 @@ impl System {
         }
     }
 
-    /// Whether it runs on testkit's members.
+    /// Whether the simulation runs on testkit's simulated members.
     fn has_members(self) -> bool {
         self != System::Fence
     }
 
-    /// The faults that its members have.
+    /// Returns the kinds of fault that are injected into the system's members.
     fn faults(self) -> Vec<Fault> {
         let all = Fault::ALL.into_iter();
         match self {
             System::Fence => Vec::new(),
-            // Its groups are many: what happens to them is among its own kinds.
+            // This system has many Raft groups, so its group-level faults are counted in `kinds` instead.
             System::Stores => all.filter(|fault| fault.is_of_host()).collect(),
             _ => all.collect(),
         }
@@ -182,7 +185,7 @@ impl System {
     }
 }
 
-/// Runs the simulation; an error says what was found and how to repeat it.
+/// Runs the simulation. An error describes the violation and how to reproduce it.
 pub(crate) fn run(args: &Args) -> Result<()> {
     let system = args.system;
     let plant = args.plant.as_deref().map(|name| system.bug(name)).transpose()?;
@@ -227,7 +230,7 @@ fn one(system: System, seed: u64, members: u64, plant: Option<Bug>) -> Result<()
     }
 }
 
-/// Looks for a planted bug; says where it was found.
+/// Searches the seeds for a planted bug, and returns a line that reports which seed exposed it.
 fn planted(bug: Bug, first: u64, seeds: u64, members: u64) -> Result<String> {
     let found = match bug {
         Bug::Registers(bug) => registers::find_bug(bug, first, seeds, members),
@@ -255,7 +258,7 @@ fn planted(bug: Bug, first: u64, seeds: u64, members: u64) -> Result<String> {
     ))
 }
 
-/// Longest line shown of a finding.
+/// Maximum number of characters printed of a violation.
 const LINE: usize = 200;
 
 fn first_line(text: &str) -> String {
@@ -264,7 +267,7 @@ fn first_line(text: &str) -> String {
 
 fn many(system: System, first: u64, seeds: u64, members: Option<u64>, jobs: usize) -> Result<()> {
     let begin = Instant::now();
-    // Fencing has three members always.
+    // The fencing simulation always has three members.
     let members = if system.has_members() { members } else { Some(3) };
     let three = members.map_or(
         seeds * THREE_MEMBERS_OF_TEN / 10,
@@ -321,7 +324,7 @@ fn many(system: System, first: u64, seeds: u64, members: Option<u64>, jobs: usiz
     Ok(())
 }
 
-/// Looks for every planted bug, some at a time.
+/// Searches for every planted bug, with up to `jobs` searches in parallel.
 fn find_all(bugs: &[(Bug, u64)], jobs: usize) -> Result<Vec<String>> {
     let mut lines = Vec::new();
     for group in bugs.chunks(jobs.max(1)) {

@@ -1,4 +1,5 @@
-//! `cargo xtask soak`: builds the programs, and runs the soak of `hearth-tests` on them.
+//! `cargo xtask soak`: builds `hearth` and `hearthd`, and runs the soak test from `hearth-tests` against
+//! them.
 
 use std::process::Command;
 
@@ -16,7 +17,8 @@ pub(crate) fn run(args: &soak::Args) -> Result<()> {
     soak::run(args)
 }
 
-/// In the profile of this program, because the soak looks for the programs beside it.
+/// Builds the binaries with the same profile as this executable, because the soak test looks for them in its
+/// directory.
 fn build() -> Result<()> {
     let own = std::env::current_exe()?;
     let directory = own.parent().and_then(|parent| parent.file_name()?.to_str());

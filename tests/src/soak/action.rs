@@ -1,4 +1,4 @@
-//! What the soak can do to a VM and its volumes, and the route of each action.
+//! The actions that the soak test can perform on a VM and its volumes, and their API routes.
 
 use clap::ValueEnum;
 
@@ -64,14 +64,15 @@ pub(super) enum Action {
 use Action::*;
 
 impl Action {
-    /// One action for each kind of work on a VM's process or disks. The others are variants of these, or change only records.
+    /// One action for each kind of work on a VM's process or disks. The remaining actions are variants of
+    /// these, or change only stored records.
     #[rustfmt::skip]
     pub(super) const MAIN: &[Action] = &[
         Start, Stop, Pause, Resume, Reboot, Migrate, Snapshot, DeleteSnapshot, Rollback, Clone, Backup, Overwrite, Image, Grow,
         Delete, Attach, Detach, Resize, Upload, Download, CopyVolume, MoveVolume, Cancel,
     ];
 
-    /// The method, and the path below the project as the OpenAPI document has it.
+    /// Returns the HTTP method and the project-relative path, as written in the OpenAPI document.
     pub(super) fn route(self) -> (&'static str, &'static str) {
         match self {
             Start => ("POST", "vms/{vm}/start"),
@@ -122,7 +123,7 @@ impl Action {
         )
     }
 
-    /// Whether accepting this may make the unfinished operation of `earlier` fail.
+    /// Whether accepting this action may cause an unfinished operation of `earlier` to fail.
     pub(super) fn may_end(self, earlier: Action) -> bool {
         match (earlier, self) {
             (_, Cancel) => true,
@@ -137,7 +138,7 @@ impl Action {
         }
     }
 
-    /// Whether the guest can write meanwhile, with one possible result.
+    /// Whether the guest may write to its disks during this action without making the result ambiguous.
     pub(super) fn allows_writes(self) -> bool {
         matches!(
             self,
@@ -157,7 +158,8 @@ impl Action {
         )
     }
 
-    /// The actions, besides those on power and attachment, that may have to come before this one.
+    /// Returns the actions that may have to precede this one, apart from those that change the power state or
+    /// attach volumes.
     pub(super) fn prerequisites(self) -> &'static [Action] {
         match self {
             DeleteSnapshot | Rollback | CloneSnapshot => &[Snapshot],
@@ -182,7 +184,7 @@ mod tests {
 
     use super::Action;
 
-    /// The routes that have no action, and why.
+    /// Routes that have no action, each with the reason.
     #[rustfmt::skip]
     const EXEMPT: &[(&str, &str)] = &[
         ("POST vms", "every lane starts with it"),

@@ -1,4 +1,5 @@
-//! A blocking REST client. Unlike the product's, it never repeats a request, and it tells when a transfer has been accepted.
+//! A blocking REST client. Unlike the product's client, it never retries a request, and it exposes the moment
+//! at which the server accepts a transfer.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -14,7 +15,7 @@ use serde_json::Value;
 
 use super::{LIMIT_S, lock};
 
-/// An older connection is not reused, because the server may be closing it.
+/// A connection that has been idle for longer is not reused, because the server may be closing it.
 const MAX_IDLE: Duration = Duration::from_secs(2);
 
 type Stream = BufReader<StreamOwned<ClientConnection, TcpStream>>;
@@ -70,7 +71,7 @@ impl Response {
     }
 }
 
-/// The routes below one prefix on one server.
+/// A client for the routes under one path prefix on one server.
 #[derive(Clone)]
 pub(super) struct Api {
     credentials: Credentials,
@@ -141,7 +142,8 @@ impl Api {
         )
     }
 
-    /// Announces an upload. The server responds with 100 when it wants the body.
+    /// Sends only the headers of an upload. The server responds with 100 Continue when it is ready for the
+    /// body.
     pub(super) fn begin_upload(&self, path: &str, length: usize) -> Result<Exchange> {
         let headers = "Content-Type: application/octet-stream\r\nExpect: 100-continue\r\n";
         let own_connection = Api::new(&self.credentials, self.server, &self.prefix);
@@ -184,7 +186,7 @@ impl Api {
     }
 }
 
-/// A request whose response has not been read to its end.
+/// A request whose response has not been fully read.
 pub(super) struct Exchange {
     api: Api,
     stream: Stream,
@@ -225,7 +227,8 @@ impl Exchange {
             Some(length) => self.read(length)?,
             None => self.read_chunks()?,
         };
-        // After an error, the server may not have read the request's body.
+        // Reuse the connection only after a success, because after an error the server may not have read the
+        // request body.
         if self.status / 100 == 2 {
             *lock(&self.api.idle) = Some((self.stream, Instant::now()));
         }
@@ -252,7 +255,7 @@ impl Exchange {
         let mut bytes = vec![0; length];
         self.stream
             .read_exact(&mut bytes)
-            .with_context(|| format!("{}: the response broke off", self.request))?;
+            .with_context(|| format!("{}: the response was truncated", self.request))?;
         Ok(bytes)
     }
 
@@ -267,7 +270,7 @@ impl Exchange {
     }
 }
 
-/// A JSON string, or else the empty string.
+/// Returns the value as a string, or the empty string if it has another type.
 pub(super) fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }

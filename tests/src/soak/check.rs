@@ -1,4 +1,4 @@
-//! Compares a project with its model: what the API shows, what guests see, and every disk's bytes.
+//! Compares a project with its model: the API's view, the guests' view, and the contents of every disk.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -16,10 +16,10 @@ use super::records::resolve;
 use super::{LIMIT_S, poll};
 use crate::machines::Machine;
 
-/// How long a file that a merge is changing may be unreadable from outside.
+/// How long a disk file may be unreadable from outside while a merge is changing it.
 const MERGE_S: u64 = 15;
 
-/// A project's VMs and volumes, as the API shows them.
+/// A project's VMs and volumes, as the API lists them.
 #[derive(Default)]
 pub(super) struct Listing {
     pub(super) vms: Vec<Value>,
@@ -94,7 +94,7 @@ impl Listing {
         }
         for volume in &self.volumes {
             let [name, state, vm] = ["name", "state", "vm"].map(|field| text(&volume[field]));
-            // A boot volume is deleted after its VM.
+            // Ignore boot volumes. One can still be listed as `deleting` after its VM is gone.
             let is_root = self.vms.iter().any(|vm| vm["boot_volume"] == name)
                 || ((model.storage == Storage::Shared || model.has_moved) && state == "deleting");
             if !is_root {
@@ -127,7 +127,7 @@ pub(super) fn download(api: &Api, volume: &str) -> Result<Disk> {
     ))
 }
 
-/// Reads the disk in `directory` without taking its lock, and without the product noticing.
+/// Reads the disk in `directory` without taking its lock, so the product is not affected.
 pub(super) fn read_file(machine: &Machine, directory: &Path) -> Result<Disk> {
     let raw = tempfile::NamedTempFile::new_in("/dev/shm")?;
     let convert = machine
@@ -153,7 +153,7 @@ impl Project<'_> {
         )
     }
 
-    /// Waits until the API shows what the model has, then checks the contents.
+    /// Waits until the API's listing matches the model, and then checks the contents.
     pub(super) fn check(&mut self) -> Result<()> {
         poll(LIMIT_S, || {
             self.listing = Listing::read(&self.api)?;
@@ -171,10 +171,12 @@ impl Project<'_> {
                 (node.to_owned(), self.cluster.boots(node)),
             );
             if last.is_none() && !vm.is_deleted {
-                // A copy has its source's settings as of some moment during the copying.
+                // A copy gets its source's settings from some moment during the copy, so take them from the
+                // API.
                 vm.has_second_nic = !seen["nics"][1].is_null();
                 vm.is_port_open = seen["security_groups"][0] == "open";
             }
+            // If the VM's previous node has rebooted, the guest may or may not have restarted.
             if last.is_some_and(|(node, boots)| self.cluster.boots(&node) != boots) {
                 vm.has_booted = None;
             }
@@ -214,6 +216,8 @@ impl Project<'_> {
             Ok(info)
         })?;
         self.check_disks(vm, &mut guest)?;
+        // The mark lives in the guest's memory, so it is present only if the guest has not restarted since
+        // the last check.
         if info.is_marked {
             ensure!(vm.has_booted != Some(true), "the guest was not restarted");
             return Ok(());
@@ -259,7 +263,7 @@ impl Project<'_> {
         Ok(())
     }
 
-    /// The disks that no running guest can read.
+    /// Checks the disks that no running guest can read, by reading their files.
     fn check_files(&self) -> Result<()> {
         let is_read = |name: &String| {
             self.model
@@ -297,7 +301,7 @@ impl Project<'_> {
         read_file(machine, &parent.join(collection).join(text(&resource["id"])))
     }
 
-    /// A VM has a DNS record unless it is off.
+    /// Checks that a VM has a DNS record unless it is stopped.
     fn check_name(&self, vm: &Vm) -> Result<()> {
         let seen = resolve(
             self.cluster.server(self.number)?,
@@ -314,8 +318,9 @@ impl Project<'_> {
         Ok(())
     }
 
-    /// During a fault: whether every guest replies and every disk is there. A guest that replies must have the right bytes, and one
-    /// that does not must be shown as failed.
+    /// Checks the project during a fault. The inner result says whether every guest replies and every disk is
+    /// available. The outer result is an error if a guest that replies has wrong disk contents, or if a guest
+    /// that does not reply is not reported as failed.
     pub(super) fn probe(&mut self) -> Result<Result<()>> {
         self.reconnect()?;
         let mut verdict = Ok(());

@@ -1,4 +1,4 @@
-//! The machines of a run, and which of them are members of the cluster.
+//! The machines of a soak run and their cluster membership.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -24,11 +24,11 @@ pub(super) struct Cluster<'a> {
     pub(super) machines: &'a Machines,
     pub(super) image: Disk,
     pub(super) journal: Journal,
-    /// Whether each member is a control-plane node.
+    /// For each member's machine number, whether it is a control-plane node.
     members: Mutex<BTreeMap<usize, bool>>,
-    /// How often each machine has been started again.
+    /// How many times each node has been rebooted, by node name.
     boots: Mutex<BTreeMap<String, u32>>,
-    /// A control-plane machine has left with the cluster's keys.
+    /// Whether a control-plane machine, which held the cluster's keys, has been removed.
     has_exposed_keys: Mutex<bool>,
     projects: AtomicUsize,
     credentials: Credentials,
@@ -39,7 +39,7 @@ pub(super) fn node_name(machine: usize) -> String {
     format!("node{machine:02}")
 }
 
-/// Guests are idle and tiny, so a node may have many.
+/// Configures a machine's agent. The capacity is overstated because the guests are tiny and idle.
 fn configure(machine: &Machine, storage: &Path) -> Result<()> {
     let shared = format!("shared_dir {}/shared", storage.display());
     for setting in ["vcpus 64", "memory_mib 16384", "accelerator tcg", &shared] {
@@ -94,13 +94,13 @@ impl<'a> Cluster<'a> {
             .collect()
     }
 
-    /// One of the control-plane machines; different numbers spread over all of them.
+    /// Returns a control-plane machine. Different values of `spread` select the machines round-robin.
     pub(super) fn server(&self, spread: usize) -> Result<&'a Machine> {
         let all = self.control_plane();
         self.machines.get(all[spread % all.len()])
     }
 
-    /// A control-plane machine, another one than `number` if there is one.
+    /// Returns a control-plane machine other than `number`, or machine `number` if there is no other.
     pub(super) fn server_besides(&self, number: usize) -> Result<&'a Machine> {
         self.machines.get(
             self.control_plane()
@@ -134,7 +134,7 @@ impl<'a> Cluster<'a> {
         ))
     }
 
-    /// For a thread [within](Machine::within) a machine.
+    /// Returns a client for use on a thread inside a machine's network namespace (see [`Machine::within`]).
     pub(super) fn loopback_api(&self, prefix: &str) -> Api {
         Api::new(&self.credentials, ([127, 0, 0, 1], PROXY).into(), prefix)
     }
@@ -187,7 +187,7 @@ impl<'a> Cluster<'a> {
         self.wait_for_nodes()
     }
 
-    /// Starts a machine that was shut down or lost its power.
+    /// Starts a machine that was shut down or lost power.
     pub(super) fn boot(&self, number: usize) -> Result<()> {
         *lock(&self.boots).entry(node_name(number)).or_default() += 1;
         self.machines.get(number)?.done("up --no-first-vm")?;
@@ -216,14 +216,15 @@ impl<'a> Cluster<'a> {
         })
     }
 
-    /// Fails unless `hearth status` finds no problem, or only the exposed keys that it must then report.
+    /// Fails unless `hearth status` reports no problems. If keys have been exposed, it must report exactly
+    /// that warning.
     pub(super) fn status(&self, on: &Machine) -> Result<()> {
         let output = on.ask("status")?;
         let findings = output
             .stdout
             .lines()
             .filter(|line| line.starts_with("critical") || line.starts_with("warning"))
-            // That depends on the test host.
+            // This warning depends on the test host's disk.
             .filter(|line| !line.starts_with("warning: disk-slow"))
             // After an upgrade, the soak runs at the previous release's feature level.
             .filter(|line| !line.starts_with("warning: upgrade-not-finalized"));
@@ -247,7 +248,8 @@ impl<'a> Cluster<'a> {
         Ok(())
     }
 
-    /// With every project emptied, nothing of a VM or volume may be left on any machine or in Chainfire.
+    /// Checks that no trace of a VM or volume remains on any machine or in Chainfire. All projects must have
+    /// been emptied.
     pub(super) fn check_leaks(&self) -> Result<()> {
         const FILES: &str = r#"ip -brief link | grep -E '^hv[0-9a-f]{8}' || true
             find "$HEARTH_DATA_DIR"/agent-* "$STORAGE/shared" -regextype egrep -regex '.*/(vms|volumes|imports|shared|\.replicas|\.trash)/[0-9a-f]{8}-[^/]*'"#;
@@ -284,7 +286,7 @@ impl<'a> Cluster<'a> {
     }
 }
 
-/// The CLI's options for the backup repository.
+/// Returns the CLI options that select the backup repository.
 pub(super) fn repository_options(machines: &Machines) -> String {
     format!(
         "--directory {0}/nas --passphrase-file {0}/passphrase",

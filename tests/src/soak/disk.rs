@@ -1,4 +1,4 @@
-//! The contents of a disk, as one word for each block. The soak fills a block by repeating that word.
+//! Models a disk's contents as one 32-bit word per block. The soak test fills a block by repeating that word.
 
 use std::ops::Range;
 
@@ -49,14 +49,15 @@ impl Disk {
         self.0.resize(self.0.len().max(bytes / BLOCK), 0);
     }
 
-    /// A disk never shrinks: what `contents` does not cover becomes zero.
+    /// Replaces the contents. A disk never shrinks, so any part that `contents` does not cover becomes zero.
     pub(super) fn replace(&mut self, contents: &Disk) {
         let size = self.size();
         self.clone_from(contents);
         self.grow_to(size);
     }
 
-    /// Writes that zero or trim one range and fill another. The first cluster has the guest's program.
+    /// Returns two random writes: one zeroes or trims a range, and the other fills a range with data. Both
+    /// avoid the first cluster, which holds the guest's program.
     pub(super) fn random_writes(&self, rng: &mut Rng) -> [Write; 2] {
         let clear = [Fill::Zero, Fill::Trim, Fill::Trim, Fill::Data(0)][rng.random_range(0..4)];
         [clear, Fill::Data(rng.random())].map(|fill| {
@@ -81,7 +82,8 @@ impl Disk {
         self.0[write.blocks.clone()].fill(word);
     }
 
-    /// Compares the contents. Zeros at the end do not count, because the file of a stopped VM grows only at its next start.
+    /// Compares the contents. Trailing zeros are ignored, because a stopped VM's disk file is not enlarged
+    /// until its next start.
     pub(super) fn check(&self, seen: &Disk, what: &str) -> Result<()> {
         let word = |disk: &Disk, block: usize| disk.0.get(block).copied().unwrap_or(0);
         let mut wrong =
@@ -101,7 +103,7 @@ pub(super) fn words(bytes: &[u8]) -> impl Iterator<Item = u32> {
     bytes.as_chunks().0.iter().copied().map(u32::from_le_bytes)
 }
 
-/// The word that a block repeats, or else a hash of it.
+/// Returns the word that a block repeats, or a hash of the block if it is not uniform.
 fn digest(block: &[u8]) -> u32 {
     let first = words(block).next().unwrap_or(0);
     if block.get(4..).is_some_and(|rest| block.starts_with(rest)) {

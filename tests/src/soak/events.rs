@@ -1,4 +1,5 @@
-//! What happens to machines, and the check that `hearth status` is green exactly when the probes succeed.
+//! Machine-level events such as joins, reboots and faults, and the check that `hearth status` is green
+//! exactly when the probes succeed.
 
 use std::fs;
 
@@ -15,7 +16,7 @@ use super::script::{Line, Step};
 use super::{LIMIT_S, poll};
 use crate::machines::{MEMORY_DISK_BYTES, Machine};
 
-/// The machine that drills restore onto.
+/// Number of the machine that restore drills use.
 pub(super) const SPARE: u8 = 4;
 
 /// Each fault is repaired before the next line. An event that does not apply to its machine does nothing.
@@ -43,7 +44,7 @@ pub(super) enum Event {
 }
 
 impl Event {
-    /// Those of a host's network.
+    /// The faults of a host's network.
     pub(super) const OF_HOSTS: [Event; 9] = [
         Event::LinkFlap,
         Event::RoutesDeleted,
@@ -62,7 +63,8 @@ impl Event {
 }
 
 impl Runner<'_> {
-    /// `next` is the script's next line.
+    /// Runs an event on machine `number`, and checks that the cluster recovers. `next` is the script's next
+    /// line.
     pub(super) fn run_event(&mut self, event: Event, number: usize, next: Option<&Line>) -> Result<()> {
         let cluster = self.cluster;
         let is_last = event == Event::Remove && cluster.control_plane() == [number];
@@ -104,7 +106,8 @@ impl Runner<'_> {
                 cluster.boot(number)?;
             }
             Event::FullDisk => {
-                // The trash yields to a full disk, so later steps must not depend on it.
+                // Agents purge the trash when the disk is full, so later steps must not depend on its
+                // contents.
                 for project in self.projects.values_mut() {
                     if project
                         .model
@@ -143,7 +146,7 @@ impl Runner<'_> {
         self.check_recovered()
     }
 
-    /// Without a fault, everything must be as the models say, and `status` green.
+    /// Checks that, with no fault active, everything matches the models and `hearth status` is green.
     pub(super) fn check_recovered(&mut self) -> Result<()> {
         let cluster = self.cluster;
         for number in cluster.control_plane() {
@@ -160,7 +163,8 @@ impl Runner<'_> {
         poll(LIMIT_S, || cluster.status(cluster.server(0)?))
     }
 
-    /// During a fault of that machine.
+    /// Checks, during a fault of machine `number`, that `hearth status` is green exactly when the probes
+    /// succeed.
     fn check_status(&mut self, number: usize) -> Result<()> {
         let mut probes = self.probe_machines();
         if probes.is_ok() {
@@ -176,7 +180,7 @@ impl Runner<'_> {
         })
     }
 
-    /// Every member must serve the API, itself or through its relay, and have room for data.
+    /// Checks that every member serves the API, directly or through its relay, and has free disk space.
     fn probe_machines(&self) -> Result<()> {
         for number in self.cluster.members() {
             let machine = self.cluster.machines.get(number)?;
@@ -188,7 +192,8 @@ impl Runner<'_> {
         Ok(())
     }
 
-    /// What an operator must do before a drain: detached local volumes, replicas, the trash and VMs in rescue mode do not move.
+    /// Prepares for a drain as an operator must, because a drain does not move detached local volumes,
+    /// replicas, the trash, or VMs in rescue mode.
     fn make_movable(&mut self) -> Result<()> {
         for project in self.projects.values_mut() {
             project.run(&Step::Prune)?;
@@ -212,7 +217,8 @@ impl Runner<'_> {
         Ok(())
     }
 
-    /// Backs the cluster up, restores it beside the original, and compares that copy with the models.
+    /// Backs up the cluster, restores it onto the spare machine, and compares the restored copy with the
+    /// models.
     fn drill(&self, number: usize) -> Result<()> {
         let cluster = self.cluster;
         let machines = self.cluster.machines;

@@ -9,7 +9,11 @@ use super::project::Project;
 
 const ALIGNMENT: usize = 1 << 20;
 
-/// The disks of a VM stream in the sparse encoding.
+/// Decodes a sparse VM export and returns its disks.
+///
+/// The body has a 16-byte header that ends with the stream's length, followed by extents: an 8-byte offset, a
+/// 4-byte length, and the data. An extent of length zero ends the list. The decoded stream has NUL-terminated
+/// JSON metadata at offset 8, and then the disks, each aligned to `ALIGNMENT`.
 fn disks(body: &[u8]) -> Result<Vec<Disk>> {
     let bytes = |at: usize, length: usize| body.get(at..at + length).context("the export is truncated");
     let number = |at, length| {

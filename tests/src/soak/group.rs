@@ -1,7 +1,8 @@
-//! Runs overlapping requests and holds their outcomes to the contract of operations.
+//! Runs a group of overlapping requests, and checks their outcomes against the contract for operations.
 //!
-//! A refused or failed request changes no data, and one that is done has happened. Accepted requests take effect in order, and
-//! fail only if an earlier one has made them impossible or a later one may end them.
+//! A refused or failed request changes no data, and a request that is reported as done has taken effect.
+//! Accepted requests take effect in order. One may fail only if an earlier request has made it impossible or
+//! a later request may abort it.
 
 use std::time::Duration;
 
@@ -80,6 +81,8 @@ impl Project<'_> {
         Ok(submitted)
     }
 
+    /// Checks the outcomes against the model, and advances the model. A failed request can leave several
+    /// valid states, so this tracks candidate models and finally adopts the first that the API confirms.
     fn judge(&mut self, results: &[(Request, Outcome)], node: &str, crashed: bool) -> Result<()> {
         let mut roots = vec![];
         let mut candidates = vec![self.model.clone()];
@@ -111,7 +114,8 @@ impl Project<'_> {
                     candidates.iter_mut().for_each(|model| model.vm.has_booted = None);
                 }
                 Outcome::Failed(_) if action == Action::Detach && may_end => self.may_drop_volume = true,
-                // It shuts the guest down before it writes anything, and then starts it again.
+                // An in-place restore shuts the guest down before it writes, and starts it again afterwards,
+                // so even a failed one may have restarted the guest.
                 Outcome::Failed(_) if action == Action::Overwrite => {
                     let mut restarted = candidates.clone();
                     restarted.iter_mut().for_each(|model| model.vm.restart_if_on());
@@ -141,7 +145,8 @@ impl Project<'_> {
         if crashed {
             candidates.iter_mut().for_each(|model| model.vm.has_booted = None);
         }
-        // These end when the data is back, and do not wait for the node to report the VM's state.
+        // These operations complete when the data is restored, without waiting for the node to report the
+        // VM's state, so the listing can lag behind.
         let restores = results.iter().any(|(request, _)| {
             matches!(
                 request.action,
@@ -161,7 +166,7 @@ impl Project<'_> {
         self.check_saved(results, &roots)
     }
 
-    /// Goes on with the first model that matches what the API shows.
+    /// Makes the first candidate that matches the API's listing the current model.
     fn adopt(&mut self, candidates: &[Model]) -> Result<()> {
         self.listing = Listing::read(&self.api)?;
         let matching = candidates.iter().find(|model| self.listing.check(model).is_ok());
@@ -183,7 +188,8 @@ impl Project<'_> {
         Ok(())
     }
 
-    /// Checks images, and the lists of snapshots and backups. `roots` has the root disk after each request.
+    /// Checks created images and exports, and the lists of snapshots and backups. `roots` holds the expected
+    /// root disk after each request.
     fn check_saved(&mut self, results: &[(Request, Outcome)], roots: &[Disk]) -> Result<()> {
         for ((request, outcome), root) in results.iter().zip(roots) {
             if let (Action::Export, Outcome::Done(body)) = (request.action, outcome) {

@@ -1,4 +1,5 @@
-//! What happens to a host's network. Two guests of the event's own, on that machine and on another, show what packets do.
+//! Faults of a host's network. Two dedicated guests, one on the affected machine and one on another, show
+//! whether packets get through.
 
 use std::time::Instant;
 
@@ -16,32 +17,35 @@ use crate::Cmd;
 use crate::machines::Machine;
 use crate::sandbox::send;
 
-/// As systemd-networkd does with what it has not configured.
+/// Deletes routes and rules, as systemd-networkd does with those that it has not configured.
 const DELETE_ROUTES: &str = r"ip route delete 10.77.0.0/16
     for priority in $(ip -d rule | grep -v 'proto kernel' | cut -d: -f1); do ip rule delete priority $priority; done";
 const RESET_SYSCTLS: &str =
     "cd /proc/sys/net/ipv4; echo 0 | tee ip_forward fwmark_reflect conf/*/{forwarding,proxy_arp}";
 const DROP_FORWARDED: &str =
     "nft 'table ip other { chain c { type filter hook forward priority 0; policy drop; }; }'";
-/// As a switch does that knows only the hosts' addresses.
+/// Drops ARP for the guests' range, as a switch does that allows only the hosts' addresses.
 const FILTER_ARP: &str = "nft 'table arp other { chain c { type filter hook input priority 0; iifname eth0 arp daddr ip 10.77.0.0/16 drop
     iifname eth0 arp saddr ip 10.77.0.0/16 drop; }; }'; ip neighbor flush dev eth0";
-/// On the second link, which only `cable-pulled` plugs in.
+/// The load balancer's address. It is on a second link, which only `cable-pulled` creates.
 const BALANCER: &str = "10.91.0.100";
 
-/// Consecutive events of one machine share a scene, because its guests cost more than most faults.
+/// The two guests and their resources. Consecutive faults of one machine share them, because creating the
+/// guests takes longer than most faults.
 pub(super) struct Scene<'a> {
     cluster: &'a Cluster<'a>,
     api: Api,
     number: usize,
     machine: &'a Machine,
     observer: &'a Machine,
-    /// The VM `near` is on the machine and is asked from the other one; `far` the other way round.
+    /// The VM `near` runs on the affected machine and is probed from the other one. The VM `far` is the
+    /// reverse.
     guests: Vec<Guest>,
 }
 
 impl Runner<'_> {
-    /// Does nothing in a cluster of one machine. `keeps_scene` leaves the two guests for the next event.
+    /// Injects a network fault on machine `number`, unless the cluster has only one machine. With
+    /// `keeps_scene`, the two guests are kept for the next event.
     pub(super) fn run_host_event(&mut self, event: Event, number: usize, keeps_scene: bool) -> Result<()> {
         let Some(other) = self.cluster.members().into_iter().find(|other| *other != number) else {
             return Ok(());
@@ -146,6 +150,8 @@ impl<'a> Scene<'a> {
         self.machine.shell(script).ok().map(drop)
     }
 
+    /// Injects the fault, repairs it if the agent cannot, and checks that traffic recovers while the closed
+    /// port stays closed.
     fn suffer(&mut self, event: Event) -> Result<()> {
         match event {
             Event::LinkFlap => self.shell("ip link set eth0 down; ip link set eth0 up")?,
@@ -156,7 +162,7 @@ impl<'a> Scene<'a> {
                 self.set_group("open")?;
                 self.shell("(echo flush ruleset; nft list ruleset) >~/saved.nft")?;
                 self.set_group("closed")?;
-                // The agent has finished the change when it next reports its health.
+                // The agent has finished applying the change by the time it next reports its health.
                 poll(LIMIT_S, || self.cluster.status(self.observer))?;
                 self.guests[0].service_ever_replied = false;
                 self.behind_agents_back("nft -f ~/saved.nft")?;
@@ -209,18 +215,20 @@ impl<'a> Scene<'a> {
         })
     }
 
-    /// Probes the closed port before the agent can react.
+    /// Runs the script while the agent is stopped, and probes the closed port before the agent can repair
+    /// anything.
     fn behind_agents_back(&mut self, script: &str) -> Result<()> {
         let agent = self.machine.pid(&format!("agent-{}", node_name(self.number)))?;
         send(agent, Signal::SIGSTOP);
         let outcome = self.shell(script);
-        // Only a reply of the closed port matters.
+        // Ignore the result, because this probe only records whether the closed port replies.
         let _ = self.guests[0].info();
         send(agent, Signal::SIGCONT);
         outcome
     }
 
-    /// A fault that the agent cannot repair: packets are lost, and `status` says why.
+    /// Injects a fault that the agent cannot repair. Checks that packets are lost and that `hearth status`
+    /// reports `check`.
     fn breaks(&mut self, script: &str, check: &str) -> Result<()> {
         self.shell(script)?;
         ensure!(self.probe().is_err(), "the fault has no effect");
@@ -249,7 +257,8 @@ impl<'a> Scene<'a> {
         })
     }
 
-    /// Gives all machines a second link, and unplugs that of a load balancer's node, whichever that is.
+    /// Gives all machines a second link, creates a load balancer on it, and unplugs the node that hosts the
+    /// load balancer.
     fn pull_cable(&self) -> Result<()> {
         let ip = |words: &str| Cmd::new("ip").words(words).ok().map(drop);
         ip("link add public address 02:00:00:00:91:fe up type bridge")?;

@@ -1,4 +1,4 @@
-//! Ctrl-C ends a run early instead of killing it, which would leave its machines running.
+//! Makes Ctrl-C end a run early and cleanly. Killing the process would leave its machines running.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

@@ -1,4 +1,5 @@
-//! The soak: combinations of requests and faults on a real cluster, checked against a model (`docs/guides/soak.md`).
+//! The soak test: runs combinations of requests and faults on a real cluster, and checks the results against
+//! a model. See `docs/guides/soak.md`.
 //!
 //! ```text
 //!  pairs, random ──script──> runner ──steps──> project ──> group ──requests──> the API
@@ -49,9 +50,9 @@ use crate::{Cmd, Need, store};
 
 type Rng = rand_chacha::ChaCha8Rng;
 
-/// The shortest pause between two polls. They are a large part of what a run costs.
+/// Minimum interval between polls. Polling is a large part of the cost of a run.
 const POLL: Duration = Duration::from_millis(200);
-/// Only a hang reaches this limit.
+/// Timeout of waits and requests, long enough that only a hang reaches it.
 const LIMIT_S: u64 = 120;
 
 /// The soak's command line.
@@ -93,25 +94,21 @@ enum Mode {
     Replay { script: PathBuf },
 }
 
-/// Runs the soak with these command-line arguments.
-///
-/// # Errors
-/// As [`run`].
+/// Parses the command-line arguments and calls [`run`].
 pub fn run_with<'a>(arguments: impl IntoIterator<Item = &'a str>) -> Result<()> {
     run(&Args::try_parse_from(["soak"].into_iter().chain(arguments))?)
 }
 
-/// Runs the soak, and prints each failure with its script.
-///
-/// # Errors
-/// If there was a failure.
+/// Runs the soak test, and prints each failure with the script that reproduces it. Returns an error if there
+/// were any failures.
 pub fn run(args: &Args) -> Result<()> {
     interrupt::listen()?;
     let output = output_directory()?;
     let mut failures = vec![];
     match &args.mode {
         Mode::Pairs(selection) => {
-            // One control-plane node does a third of the work of three.
+            // Join the other machines as compute-only, because one control-plane node causes a third of the
+            // load of three.
             let mut script = vec![
                 Line::Event(Event::JoinCompute, 2),
                 Line::Event(Event::JoinCompute, 3),
@@ -126,7 +123,8 @@ pub fn run(args: &Args) -> Result<()> {
                 let steps = [Step::Create(selection.storage)]
                     .into_iter()
                     .chain(batch.into_iter().map(Step::Pair));
-                // Lanes start in the order of their names. This one mixes the actions that run at the same time.
+                // Lanes start in name order, so the `index % 7` prefix varies which actions run at the same
+                // time.
                 script.extend(steps.map(|step| Line::Lane(format!("{}-{index}", index % 7), step)));
             }
             failures = args.execute(&script, Some(&output))?;
@@ -166,7 +164,7 @@ fn output_directory() -> Result<PathBuf> {
 }
 
 impl Args {
-    /// Runs `body` on a new cluster. It has a thread of its own, because it enters new namespaces.
+    /// Runs `body` on a new cluster. It runs on a separate thread, because that thread enters new namespaces.
     fn with_cluster(&self, body: impl FnOnce(&mut Runner<'_>) -> Result<()> + Send) -> Result<()> {
         let scenario = |machines: &Machines| {
             if let Some(programs) = &self.from {
@@ -247,7 +245,7 @@ impl Args {
             );
         }
         print!("{report}");
-        // A script can be longer than the output that `./test` shows, so the error repeats the cause.
+        // Repeat the cause in the error, because a script can be longer than the output that `./test` shows.
         if let Some(Failure { step, message, .. }) = failures.first() {
             bail!(
                 "{} failures; their scripts and the logs are in {}. The first: {step}: {message}",
@@ -259,6 +257,7 @@ impl Args {
         Ok(())
     }
 
+    /// Shrinks a failure's script to a shorter one that fails in the same way, giving up at the deadline.
     fn shortened(&self, failure: &Failure, end: Instant) -> Result<Vec<Line>> {
         if is_over(end) {
             return Ok(failure.script.clone());
@@ -271,7 +270,8 @@ impl Args {
             .take_while(|line| matches!(line, Line::Event(event, _) if event.is_join()));
         let (joins, rest) = failure.script.split_at(joins.count());
         let mut rest = rest.to_vec();
-        // Requests alone leave the cluster as it was, so their attempts share one.
+        // A script with only requests leaves the cluster unchanged, so all such attempts can share one
+        // cluster.
         let mut requests = rest.clone();
         requests.retain(|line| matches!(line, Line::Lane(_, step) if !step.crashes()));
         let mut needs_events = true;
@@ -297,7 +297,8 @@ impl Args {
     }
 }
 
-/// Repeats `attempt`, ever more slowly, until it succeeds. At the limit it returns the last error unchanged.
+/// Retries `attempt` with a growing interval until it succeeds. On timeout or Ctrl-C, returns the last error
+/// unchanged.
 fn poll<T>(limit_s: u64, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
     let start = Instant::now();
     loop {

@@ -1,4 +1,5 @@
-//! What a project must contain after each action. It is written from the guides and does no I/O.
+//! A model of what a project must contain after each action. It is derived from the user guides and does no
+//! I/O.
 
 use clap::ValueEnum;
 use rand::SeedableRng;
@@ -29,13 +30,13 @@ pub(super) enum Storage {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Volume {
     pub(super) name: String,
-    /// The name of the first volume that had its serial number.
+    /// The name of the first volume that had this volume's serial number.
     origin: String,
     pub(super) disk: Disk,
     pub(super) is_attached: bool,
 }
 
-/// A snapshot or a backup.
+/// The disks captured by a snapshot or a backup.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Saved {
     pub(super) name: String,
@@ -52,14 +53,15 @@ pub(super) struct Vm {
     pub(super) has_second_nic: bool,
     pub(super) is_replicated: bool,
     pub(super) is_port_open: bool,
-    /// Whether the guest has booted since it was last checked; `None` if it may have.
+    /// Whether the guest has booted since it was last checked, or `None` if that is unknown.
     pub(super) has_booted: Option<bool>,
     pub(super) root: Disk,
-    /// Detached ones too.
+    /// All of the VM's volumes, including detached ones.
     pub(super) volumes: Vec<Volume>,
-    /// The volumes that it had when it was deleted.
+    /// The volumes that were attached when the VM was deleted.
     former_volumes: Vec<String>,
-    /// Those that were changed while it was in the trash. Its snapshots may have lost them.
+    /// The volumes that were changed while the VM was in the trash. The VM's snapshots may no longer include
+    /// them.
     pub(super) changed_in_trash: Vec<String>,
     pub(super) deleted_volume: Option<Volume>,
     pub(super) snapshots: Vec<Saved>,
@@ -74,7 +76,7 @@ pub(super) struct Model {
     /// Clones and restored VMs.
     pub(super) copies: Vec<Vm>,
     pub(super) volume_copies: Vec<Volume>,
-    /// A disk may have left the storage that `storage` names.
+    /// Whether a disk may have been moved away from the storage class that `storage` implies.
     pub(super) has_moved: bool,
 }
 
@@ -83,12 +85,12 @@ pub(super) struct Model {
 pub(super) struct Request {
     pub(super) action: Action,
     pub(super) vm: String,
-    /// Also while the deletion is unfinished.
+    /// Whether the VM is deleted or being deleted.
     pub(super) is_vm_deleted: bool,
     pub(super) volume: String,
     pub(super) snapshot: String,
     pub(super) backup: String,
-    /// For whatever it creates.
+    /// The name of any resource that the request creates.
     pub(super) new_name: String,
     pub(super) size: usize,
     pub(super) opens_port: bool,
@@ -96,7 +98,7 @@ pub(super) struct Request {
 }
 
 impl Request {
-    /// As [`Action::may_end`]. Deleting an unfinished snapshot cancels it.
+    /// Like [`Action::may_end`], but deleting an unfinished snapshot also cancels its creation.
     pub(super) fn may_end(&self, earlier: &Request) -> bool {
         self.action.may_end(earlier.action)
             || (self.action == Action::DeleteSnapshot && self.snapshot == earlier.new_name)
@@ -149,7 +151,7 @@ fn find(all: &[Saved], name: &str) -> Option<Saved> {
 }
 
 impl Model {
-    /// A VM that was just created from `image`.
+    /// Returns the model of a project with one VM that was just created from `image`.
     pub(super) fn new(storage: Storage, image: &Disk) -> Model {
         let mut vm = Vm {
             name: "vm".to_owned(),
@@ -164,7 +166,7 @@ impl Model {
         }
     }
 
-    /// What a lane starts with, for planning steps without running them.
+    /// Returns the state that a lane starts in, for planning steps without running them.
     pub(super) fn planned(storage: Storage) -> Model {
         let mut model = Model::new(storage, &Disk::zeros(MIB));
         for action in [Action::CreateVolume, Action::Attach] {
@@ -173,7 +175,7 @@ impl Model {
         model
     }
 
-    /// The VMs outside the trash.
+    /// Returns the VMs that are not in the trash.
     pub(super) fn vms(&self) -> impl Iterator<Item = &Vm> {
         self.copies.iter().chain([&self.vm]).filter(|vm| !vm.is_deleted)
     }
@@ -186,7 +188,8 @@ impl Model {
             .chain(&self.volume_copies)
     }
 
-    /// `choice` counts from the newest snapshot, backup or volume. `serial` makes the name of what is created.
+    /// Builds the request for an action. `choice` selects a snapshot, backup or volume, counting from the
+    /// newest. `serial` determines the name of any resource that is created.
     pub(super) fn request(&self, action: Action, choice: u32, serial: u32) -> Request {
         fn choose<T>(all: &[T], choice: u32) -> Option<&T> {
             all.iter().rev().nth(choice as usize % all.len().max(1))
@@ -217,14 +220,15 @@ impl Model {
             snapshot: name(choose(&vm.snapshots, choice).map(|saved| &saved.name)),
             backup: name(choose(&vm.backups, choice).map(|saved| &saved.name)),
             new_name: format!("n{serial}"),
-            // A backup's chunks have 4 MiB.
+            // Choice 3 grows the disk by 4 MiB, which is the size of a backup chunk.
             size: size + if choice == 3 { 4 * MIB } else { MIB },
             opens_port: !vm.is_port_open,
             upload,
         }
     }
 
-    /// Whether the request must succeed when nothing else is going on. Any other may be refused, fail or succeed.
+    /// Whether the request must succeed when nothing else is running. Any other request may be refused, fail
+    /// or succeed.
     pub(super) fn allows(&self, request: &Request) -> bool {
         use Action::*;
         let vm = &self.vm;
@@ -267,7 +271,7 @@ impl Model {
         }
     }
 
-    /// The model after an action that must succeed.
+    /// Returns the model after an action, or `None` if the action is not guaranteed to succeed.
     pub(super) fn after(&self, action: Action, choice: u32, serial: u32) -> Option<Model> {
         let request = self.request(action, choice, serial);
         let mut next = self.allows(&request).then(|| self.clone())?;
@@ -275,7 +279,8 @@ impl Model {
         Some(next)
     }
 
-    /// Applies a request that is reported as done. `None`: it cannot have been done.
+    /// Applies a request that was reported as done. Returns `None` if the request cannot have succeeded in
+    /// this state.
     pub(super) fn apply(&mut self, request: &Request) -> Option<()> {
         use Action::*;
         self.has_moved |= matches!(request.action, MoveVolume | MoveRoot);
@@ -350,7 +355,7 @@ impl Model {
             Overwrite => self.revert(find(&self.vm.backups, &request.backup)?),
             Clone => self.add_copy(name, self.vm.save(name)),
             CloneSnapshot => {
-                // As in a rollback, the disks keep their present sizes.
+                // As in a rollback, the disks keep their current sizes.
                 let mut saved = find(&vm.snapshots, &request.snapshot)?;
                 saved.root.grow_to(vm.root.size());
                 for volume in &mut saved.volumes {
@@ -367,6 +372,8 @@ impl Model {
         Some(())
     }
 
+    /// Restores the disks in place. Each saved volume is matched to an attached one by name or else by
+    /// origin, and is recreated if there is none.
     fn revert(&mut self, saved: Saved) {
         self.vm.restart_if_on();
         self.vm.root.replace(&saved.root);
@@ -400,7 +407,7 @@ impl Model {
         });
     }
 
-    /// A volume whose name is taken is named after its VM.
+    /// Returns the volume as it is recreated for a VM. If its name is taken, the VM's name is prepended.
     fn recreated(&self, vm: &str, mut volume: Volume) -> Volume {
         if self.volumes().any(|other| other.name == volume.name) {
             volume.name = format!("{vm}-{}", volume.name);

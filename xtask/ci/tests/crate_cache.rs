@@ -1,4 +1,4 @@
-//! `scripts/crate-cache` on a small build directory.
+//! Tests `scripts/crate-cache` on a small build directory.
 
 use std::process::Command;
 

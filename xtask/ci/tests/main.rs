@@ -1,4 +1,4 @@
-//! The driver's helpers, run as programs.
+//! Tests of the CI driver's helpers, run as separate processes.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 

@@ -1,4 +1,4 @@
-//! A step leaves no process behind, however it ends.
+//! Tests that a CI step leaves no process behind, however it ends.
 
 use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
@@ -7,11 +7,12 @@ use std::process::{Command, Stdio};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-/// Starts a server as `hearth up` does: in a session of its own, and without a parent. Prints its process id.
+/// Starts a daemon as `hearth up` does, orphaned and in its own session, and prints its PID.
 const DETACH: &str = "(setsid sleep 600 >/dev/null 2>&1 & echo $!)";
 
-/// Runs `parent`, a shell script whose arguments are the supervisor and the step. Sends it `signal` once the step's server
-/// runs. Returns whether it succeeded.
+/// Runs the shell script `parent` with the supervisor and the step as its arguments, and asserts that the
+/// step's daemon is gone afterwards. If `signal` is given, it is sent to `parent` once the daemon is running.
+/// Returns whether `parent` exited successfully.
 fn assert_server_ends(parent: &str, step: &str, signal: Option<Signal>) -> bool {
     let mut process = Command::new("sh")
         .args(["-c", parent, "sh", env!("CARGO_BIN_EXE_hearth-ci"), "--supervise"])
@@ -28,7 +29,7 @@ fn assert_server_ends(parent: &str, step: &str, signal: Option<Signal>) -> bool 
         assert!(Path::new(&server).exists());
         kill(Pid::from_raw(process.id().try_into().unwrap()), signal).unwrap();
     }
-    // The log ends when the supervisor does.
+    // The log reaches EOF when the supervisor exits.
     log.read_to_end(&mut vec![]).unwrap();
     assert!(!Path::new(&server).exists(), "the step's server still runs");
     process.wait().unwrap().success()

@@ -1,4 +1,4 @@
-//! The two clusters: started on the same disk, with what they used of the processor and of memory.
+//! Starts etcd and Chainfire clusters on the same disk, and measures their CPU and memory usage.
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -13,19 +13,19 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::{Product, loads};
 
-/// Connections of the load, spread over the members.
+/// Number of client connections, spread over the members.
 const CONNECTIONS: usize = 10;
-/// Longest wait for a cluster to serve.
+/// Maximum time for a cluster to start serving.
 const START_PATIENCE: Duration = Duration::from_secs(60);
-/// Largest answer that is read, bytes: a range of 1000 pairs and a snapshot of many events fit.
+/// Maximum response size. It fits a range of 1000 pairs and a snapshot of many events.
 pub(super) const MAX_ANSWER_BYTES: usize = 64 << 20;
 
-/// The programs that are compared.
+/// Paths of the binaries under comparison.
 #[derive(Debug)]
 pub(super) struct Programs {
     pub(super) etcd: PathBuf,
     pub(super) hearthd: PathBuf,
-    /// Folder for the data of both.
+    /// Directory that holds the data of both products.
     pub(super) dir: PathBuf,
 }
 
@@ -33,11 +33,12 @@ pub(super) fn free_ports(count: usize) -> Result<Vec<u16>> {
     (0..count).map(|_| Ok(test_env::keep_port()?)).collect()
 }
 
-/// Processor time that a process has used so far, with that of its children that have ended.
+/// Returns the CPU time that a process has used so far, including that of its exited children.
 pub(super) fn cpu_of(process: u32) -> Result<Duration> {
     let ticks = nix::unistd::sysconf(nix::unistd::SysconfVar::CLK_TCK)?.unwrap_or(100);
     let stat = std::fs::read_to_string(format!("/proc/{process}/stat"))?;
-    // The fields behind the name, which may hold spaces: user and system time, and those of children.
+    // The command name can contain spaces, so fields are counted from its closing parenthesis. The four that
+    // are summed are `utime`, `stime`, `cutime` and `cstime`.
     let fields = stat.rsplit(')').next().unwrap_or_default().split_whitespace();
     let used = fields
         .skip(11)
@@ -46,7 +47,7 @@ pub(super) fn cpu_of(process: u32) -> Result<Duration> {
     Ok(Duration::from_secs_f64(used.sum::<f64>() / ticks as f64))
 }
 
-/// A size in a file of /proc.
+/// Reads the size on the line of `/proc/<pid>/<file>` that starts with `prefix`, in MiB.
 pub(super) fn mib_of(process: u32, file: &str, mark: &str) -> Result<f64> {
     let text = std::fs::read_to_string(format!("/proc/{process}/{file}"))?;
     let line = text.lines().find_map(|line| line.strip_prefix(mark));
@@ -54,16 +55,16 @@ pub(super) fn mib_of(process: u32, file: &str, mark: &str) -> Result<f64> {
     Ok(kib.with_context(|| format!("no {mark}"))?.parse::<f64>()? / 1024.0)
 }
 
-/// What the servers of a cluster use together.
+/// Combined resource usage of a cluster's servers.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Usage {
-    /// Processor time since their start.
+    /// CPU time since the servers started.
     pub(super) cpu: Duration,
-    /// Resident memory now, MiB.
+    /// Current resident memory.
     pub(super) memory_mib: f64,
 }
 
-/// Running servers with their data; all gone when dropped.
+/// A running cluster. Dropping it kills the servers and deletes their data.
 #[derive(Debug)]
 pub(super) struct Cluster {
     children: Vec<Child>,
@@ -71,7 +72,7 @@ pub(super) struct Cluster {
     dir: TempDir,
 }
 
-/// What processes use together.
+/// Returns the combined resource usage of the processes.
 pub(super) fn usage(pids: &[u32]) -> Result<Usage> {
     let mut usage = Usage::default();
     for pid in pids {
@@ -84,7 +85,8 @@ pub(super) fn usage(pids: &[u32]) -> Result<Usage> {
     Ok(usage)
 }
 
-/// A process's certificate in a folder, and the table `[tls]` that names it.
+/// Issues a certificate for one process, writes it to `dir`, and returns the `[tls]` configuration table that
+/// refers to it.
 pub(super) fn write_certificate(
     dir: &Path,
     authority: &Authority,
@@ -99,7 +101,7 @@ pub(super) fn write_certificate(
         lifetime: LEAF_LIFETIME,
     };
     let issued = authority.issue(&request, SystemTime::now())?;
-    // Once only: a process that was started before may be reading it just now.
+    // Write the CA file only once, because a process that started earlier may be reading it.
     if !dir.join("ca").exists() {
         std::fs::write(dir.join("ca"), authority.cert_pem())?;
     }
@@ -137,7 +139,7 @@ impl Cluster {
             let authority = Authority::create("hearth.internal", SystemTime::now())?;
             let folder = cluster.dir.path();
             tls = write_certificate(folder, &authority, "m", "service/chainfire")?;
-            // For a FlashDNS that stands on the members, and for whoever writes its records.
+            // The DNS benchmark needs certificates for FlashDNS and for the operator who writes its records.
             write_certificate(folder, &authority, "flashdns", "service/flashdns")?;
             write_certificate(folder, &authority, "operator", "operator/root")?;
         }
@@ -210,17 +212,17 @@ impl Cluster {
         self.children.iter().map(Child::id).collect()
     }
 
-    /// The folder of its data and certificates.
+    /// Returns the directory that holds the cluster's data and certificates.
     pub(super) fn folder(&self) -> &Path {
         self.dir.path()
     }
 
-    /// Where the first member serves clients.
+    /// Returns the client address of the first member.
     pub(super) fn endpoint(&self) -> String {
         format!("127.0.0.1:{}", self.clients[0])
     }
 
-    /// Where all members serve clients.
+    /// Returns the client addresses of all members.
     pub(super) fn endpoints(&self) -> Vec<String> {
         self.clients
             .iter()
@@ -228,12 +230,12 @@ impl Cluster {
             .collect()
     }
 
-    /// What the servers have used so far.
+    /// Returns the servers' resource usage so far.
     pub(super) fn usage(&self) -> Result<Usage> {
         usage(&self.pids())
     }
 
-    /// Connections to the members in turn, when all of them serve.
+    /// Opens connections to the members round-robin, and waits until each connection serves a read.
     pub(super) async fn connect(&self) -> Result<Vec<Channel>> {
         let mut channels = Vec::new();
         for n in 0..CONNECTIONS.max(self.clients.len()) {

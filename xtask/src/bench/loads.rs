@@ -1,4 +1,4 @@
-//! What the clients do, and how long it took.
+//! Client workloads of the Chainfire benchmark, and their latency measurement.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -18,17 +18,16 @@ use tonic::transport::Channel;
 use super::cluster::{Cluster, Usage};
 use super::{Cell, Figure, Load, load_average};
 
-/// Size of a value, bytes.
 const VALUE_BYTES: usize = 256;
-/// Keys that the load goes round.
+/// Number of keys that the workloads cycle through.
 const KEYS: usize = 10_000;
-/// Keys of one long range.
+/// Number of keys in one range read.
 const RANGE_KEYS: usize = 1000;
-/// Quiet before each measurement.
+/// Idle time before each measurement.
 pub(super) const SETTLE: Duration = Duration::from_secs(1);
-/// Longest wait for events that were written.
+/// Maximum time to wait for outstanding watch events after the last write.
 const EVENT_PATIENCE: Duration = Duration::from_secs(20);
-/// Messages waiting on a watch's request stream.
+/// Capacity of a watch's request stream, in messages.
 const REQUEST_QUEUE: usize = 4;
 
 pub(super) fn key(n: usize) -> Bytes {
@@ -47,7 +46,7 @@ fn put(n: usize) -> PutRequest {
     }
 }
 
-/// Writes every key once, so that reads find something.
+/// Writes every key once, so that reads return data.
 pub(super) async fn fill(channels: &[Channel]) -> Result<()> {
     let workers = 50;
     let fills = (0..workers).map(|worker| {
@@ -63,7 +62,7 @@ pub(super) async fn fill(channels: &[Channel]) -> Result<()> {
     Ok(())
 }
 
-/// Runs one load; an error of any request fails the benchmark.
+/// Runs one workload. Any failed request fails the benchmark.
 pub(super) async fn measure(
     cluster: &Cluster,
     channels: &[Channel],
@@ -88,7 +87,7 @@ pub(super) async fn measure(
     figure(micros, elapsed, used, load_average)
 }
 
-/// What came out: how long each request took, and what the servers used meanwhile.
+/// Computes a measurement from the request latencies and the servers' resource usage over the same period.
 pub(super) fn figure(
     mut micros: Vec<u32>,
     elapsed: Duration,
@@ -117,13 +116,14 @@ pub(super) fn micros_since(sent: Instant) -> u32 {
     u32::try_from(sent.elapsed().as_micros()).unwrap_or(u32::MAX)
 }
 
-/// Each client asks, waits for the answer, and asks again.
+/// Runs closed-loop clients, which each send the next request as soon as the previous one completes. Returns
+/// all latencies in microseconds.
 async fn request(channels: &[Channel], cell: Cell, length: Duration) -> Result<Vec<u32>> {
     let end = Instant::now() + length;
     let workers = (0..cell.clients).map(|worker| {
         let mut kv = KvClient::new(channels[worker % channels.len()].clone())
             .max_decoding_message_size(super::cluster::MAX_ANSWER_BYTES);
-        // A task each, so that the load itself uses both cores.
+        // Each client is spawned as a separate task, so that the load generator can use every core.
         async move {
             let mut micros = Vec::new();
             let mut n = worker * 7919;
@@ -198,12 +198,14 @@ fn txn(n: usize) -> TxnRequest {
     }
 }
 
-/// `watchers` watch one prefix, one writer writes without a pause; latency from the sending of the put to the event.
+/// Runs `watchers` watchers on one prefix while one writer writes continuously. Latency is measured from
+/// sending a put to receiving its event. Returns the latencies in microseconds and the elapsed time.
 async fn watch(channels: &[Channel], watchers: usize, length: Duration) -> Result<(Vec<u32>, Duration)> {
     const PREFIX: &[u8] = b"watched/";
     let epoch = Instant::now();
     let created = tokio::sync::Barrier::new(watchers + 1);
     let written = AtomicBool::new(false);
+    // The number of events that each watcher must receive. The writer sets it when it has finished.
     let total = tokio::sync::watch::Sender::new(usize::MAX);
     let listen = (0..watchers).map(|n| {
         let mut client = WatchClient::new(channels[n % channels.len()].clone());

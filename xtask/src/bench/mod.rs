@@ -1,14 +1,16 @@
-//! `cargo xtask bench`: our programs and their peers in turn, on this machine. Here `chainfire`: the same load against etcd and
-//! against Chainfire.
+//! `cargo xtask bench`: benchmarks Hearth's services against comparable products on this host. This file
+//! holds the arguments and the `chainfire` benchmark, which runs the same load against etcd and Chainfire.
 //!
-//! Both are given the same disk (never a tmpfs: the point is fsync), plain text to the client, and their own defaults;
-//! Chainfire's members speak mutual TLS among themselves, etcd's plain text. Client and servers share the machine, so
-//! the figures are good for the ratio only; the processor time that the servers used for one operation stands beside
-//! the rate, because it is what the shared cores hide. Rounds are interleaved (A B A B ...), and the load average
-//! stands beside every figure: on a busy machine the run says so, and its ratios mean little.
+//! Both use the same disk (never a tmpfs, because fsync must be measured), plaintext client connections, and
+//! their own defaults. Chainfire's members use mutual TLS between themselves, while etcd's use plaintext.
 //!
-//! Run it with `cargo xtask-release bench chainfire`: a client built without optimisation takes the cores from the
-//! servers.
+//! The client and the servers share the host, so only the ratios are meaningful. The servers' CPU time per
+//! operation is printed next to the rate, because sharing cores hides it. Rounds are interleaved (A B A B
+//! ...), and every row includes the load average. On a busy host the ratios are unreliable, and the report
+//! says so.
+//!
+//! Run it with `cargo xtask-release bench chainfire`, because an unoptimised client takes CPU time away from
+//! the servers.
 
 mod cluster;
 mod dns;
@@ -29,9 +31,9 @@ use anyhow::{Context, Result, bail, ensure};
 
 use cluster::{Cluster, Programs};
 
-/// Concurrent clients of the loads.
+/// Default numbers of concurrent clients.
 const CLIENTS: [usize; 3] = [1, 100, 1000];
-/// Members of the clusters.
+/// Default numbers of cluster members.
 const SIZES: [usize; 2] = [1, 3];
 
 /// What to measure.
@@ -146,7 +148,7 @@ enum Load {
     Watch,
 }
 
-/// One measurement.
+/// The parameters of one measurement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Cell {
     members: usize,
@@ -154,15 +156,15 @@ struct Cell {
     clients: usize,
 }
 
-/// What one measurement showed.
+/// The result of one measurement.
 #[derive(Clone, Copy, Debug)]
 struct Figure {
     per_second: f64,
     p50_us: u32,
     p99_us: u32,
-    /// Processor time of all servers for one operation, microseconds.
+    /// CPU time of all servers per operation.
     cpu_us: f64,
-    /// Resident memory of all servers at the end, MiB.
+    /// Resident memory of all servers at the end of the measurement.
     memory_mib: f64,
     load_average: f64,
 }
@@ -184,7 +186,7 @@ pub(crate) fn run(args: &BenchArgs) -> Result<()> {
     }
 }
 
-/// A target of its own crate, whose test harness it uses.
+/// Runs the Aegis benchmark. It is a bench target of `iam-server`, because it uses that crate's test harness.
 fn aegis() -> Result<()> {
     let bench = "bench -p iam-server --bench aegis";
     let status = Command::new("cargo").args(bench.split(' ')).status()?;
@@ -192,7 +194,8 @@ fn aegis() -> Result<()> {
     Ok(())
 }
 
-/// An ignored test of the agent, which has the fixture for real packets.
+/// Runs the firewall benchmark. It is an ignored test of the agent, which has the fixture for sending real
+/// packets.
 fn firewall() -> Result<()> {
     let bench = "test -p plasmavmc-agent --lib -- --ignored --exact net::tests::bench::run --nocapture";
     let status = Command::new("cargo").args(bench.split(' ')).status()?;
@@ -248,7 +251,7 @@ fn chainfire(args: &BenchArgs) -> Result<()> {
     Ok(())
 }
 
-/// The programs, once it is sure that etcd is one of them.
+/// Like `programs`, but also checks that etcd can be run.
 fn with_etcd(args: &BenchArgs) -> Result<Programs> {
     let programs = programs(args)?;
     if version(&programs).is_empty() {
@@ -257,7 +260,7 @@ fn with_etcd(args: &BenchArgs) -> Result<Programs> {
     Ok(programs)
 }
 
-/// The programs, and a folder that can hold their data.
+/// Validates the arguments, and returns the paths of the binaries and of the data directory.
 fn programs(args: &BenchArgs) -> Result<Programs> {
     ensure!(
         args.rounds() > 0 && args.seconds() > 0,
@@ -281,7 +284,7 @@ fn programs(args: &BenchArgs) -> Result<Programs> {
     })
 }
 
-/// What etcd says it is; empty when it cannot be run.
+/// Returns the first line of `etcd --version`, or an empty string if etcd cannot be run.
 fn version(programs: &Programs) -> String {
     let out = Command::new(&programs.etcd)
         .arg("--version")
@@ -292,7 +295,7 @@ fn version(programs: &Programs) -> String {
     text.lines().next().unwrap_or_default().to_owned()
 }
 
-/// One minute's load average.
+/// Returns the one-minute load average.
 fn load_average() -> f64 {
     let text = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
     text.split_whitespace()

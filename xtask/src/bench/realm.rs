@@ -1,5 +1,6 @@
-//! Imports Keycloak realms of two sizes into new clusters. Each user has a password hash, a TOTP secret, an attribute, a group of
-//! 100 and a role that everybody has.
+//! Benchmarks the import of Keycloak realms of two sizes, each into a new cluster. Every user has a password
+//! hash, a TOTP secret and an attribute, belongs to a group of 100 users, and has one role that all users
+//! share.
 
 use std::time::Instant;
 

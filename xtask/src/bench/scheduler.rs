@@ -1,8 +1,9 @@
-//! `cargo xtask-release bench scheduler`: how many placements PlasmaVMC's scheduler decides a second, in memory, with
-//! every decision's claim put into the picture before the next.
+//! `cargo xtask-release bench scheduler`: measures the placement decisions per second of PlasmaVMC's
+//! scheduler, in memory. Each decision's resource claim is applied to the cluster view before the next
+//! decision.
 //!
-//! The nodes differ in size, labels and images; every tenth is cordoned or dead. What a decision costs in the store is
-//! not in it.
+//! The nodes differ in size, labels and cached images, and one in ten is cordoned or dead. The cost of
+//! writing a decision to Chainfire is not included.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -15,7 +16,7 @@ use plasmavmc_core::{
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
-/// Nodes of the clusters measured.
+/// Cluster sizes to measure.
 const NODES: [usize; 3] = [100, 1000, 5000];
 const GIB: u64 = 1 << 30;
 
@@ -47,7 +48,8 @@ fn measure(nodes: usize, name: &str, fancy: bool, length: Duration) -> Result<()
             refused += 1;
             break;
         };
-        // The claim goes into the picture, and an older one out of it, so that the cluster does not fill up.
+        // Apply the claim to the cluster view. A node's claims are reset once they exceed 16 GiB, so that the
+        // cluster does not fill up.
         let mut changed = cluster
             .node(&decision.node)
             .context("a chosen node is there")?

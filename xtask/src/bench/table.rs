@@ -1,4 +1,4 @@
-//! The figures as a table, with what limits their meaning.
+//! Prints the Chainfire benchmark's results as a table, with the caveats that apply to them.
 
 use super::{BenchArgs, Figure, Figures, Product};
 
@@ -8,7 +8,7 @@ pub(super) fn median<T>(figures: &[T], of: impl Fn(&T) -> f64) -> f64 {
     values.get(values.len() / 2).copied().unwrap_or(f64::NAN)
 }
 
-/// One product's part of a row, and its rate.
+/// Returns one product's median rate and its formatted columns of a row.
 fn side(figures: &[Figure]) -> (f64, String) {
     let rate = median(figures, |figure| figure.per_second);
     let text = format!(
@@ -21,7 +21,7 @@ fn side(figures: &[Figure]) -> (f64, String) {
     (rate, text)
 }
 
-/// Prints everything that was measured of both.
+/// Prints a row for every case that was measured for both etcd and Chainfire.
 pub(super) fn print(figures: &Figures, args: &BenchArgs, etcd: &str) {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let build = if cfg!(debug_assertions) {
@@ -65,7 +65,8 @@ pub(super) fn print(figures: &Figures, args: &BenchArgs, etcd: &str) {
             our_rate / their_rate
         );
     }
-    // The load itself raises the average, so only what is far above it counts as foreign.
+    // The benchmark itself raises the load average, so only a much higher value indicates other work on the
+    // host.
     if busiest > 3.0 * cores as f64 {
         println!(
             "The machine was busy with other work (load average at least {busiest:.1}): the ratios mean little."

@@ -1,5 +1,5 @@
-//! Every end-to-end scenario names what it covers, and every crate of the product is covered. `./test --changed` selects
-//! scenarios by these headers.
+//! Checks that every end-to-end scenario declares what it covers, and that every product crate is covered.
+//! `./test --changed` selects scenarios by these headers.
 
 use hearth_ci::Subject;
 
@@ -9,14 +9,14 @@ use super::layers;
 /// A Rust file of the workspace.
 pub(super) struct SourceFile {
     pub(super) package: String,
-    /// Relative to the workspace.
+    /// Path relative to the workspace root.
     pub(super) path: String,
-    /// Relative to the crate.
+    /// Path relative to the crate's directory.
     pub(super) path_in_package: String,
     pub(super) text: String,
 }
 
-/// `exists` says whether the workspace has a file or directory.
+/// Checks the scenarios' headers. `exists` reports whether a file or directory exists in the workspace.
 pub(super) fn check(sources: &[SourceFile], exists: impl Fn(&str) -> bool) -> Vec<Finding> {
     let mut findings = vec![];
     let mut uncovered: Vec<&str> = sources.iter().map(|source| source.package.as_str()).collect();

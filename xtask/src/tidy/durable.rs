@@ -1,4 +1,5 @@
-//! Product code syncs and renames files only through `hearth_disk::durable`, and writes without a sync only on purpose.
+//! Checks that product code syncs and renames files only through `hearth_disk::durable`, and writes without
+//! syncing only in the files listed here.
 
 use std::path::Path;
 
@@ -15,32 +16,33 @@ const RAW_CALLS: [&str; 7] = [
     "fdatasync(",
     "syncfs(",
 ];
-/// Where `fs::write` is right.
+/// Files that may call `fs::write`.
 const UNSYNCED_WRITERS: &[&str] = &[
-    // The kernel's files.
+    // These write to the kernel's pseudo-files.
     "plasmavmc-agent/src/net/sysctl.rs",
     "plasmavmc-guard/src/memory.rs",
     "plasmavmc-hypervisor/src/kvm/passthrough/mod.rs",
     "plasmavmc-hypervisor/src/kvm/sandbox/cgroup.rs",
-    // Files that may be lost in a reboot.
+    // These write files that may be lost in a reboot.
     "flashdns-nameserver/src/store/state_task.rs",
     "hearth/src/cluster/supervisor.rs",
     "hearthd/src/source.rs",
     "hearthd/src/supervise/mod.rs",
     "hearthd/src/supervise/pidfile.rs",
     "plasmavmc-guard/src/shared.rs",
-    // Scratch files, and output that a command can produce again.
+    // These write scratch files, or output that a command can regenerate.
     "hearth/src/cluster/tiny_image.rs",
     "hearth/src/commands/dns/import/mod.rs",
     "hearth/src/commands/upgrade/os_image.rs",
     "plasmavmc-agent/src/net/seed.rs",
     "plasmavmc-backups/src/probe.rs",
     "plasmavmc-hypervisor/src/firecracker/disk.rs",
-    // It unmounts what it has written.
+    // The installer unmounts the file systems that it has written to.
     "kindling-installer/src/",
 ];
 
-/// Where `File::create` is right although nothing in the file syncs: locks, logs, caches and mount points.
+/// Files that may call `File::create` without syncing, because they create only locks, logs, caches or mount
+/// points.
 const UNSYNCED_CREATORS: &[&str] = &[
     "flashdns-nameserver/src/store/parse_cache.rs",
     "plasmavmc-hypervisor/src/firecracker/jail.rs",

@@ -1,5 +1,5 @@
-//! The crate `hearth-features` lists every dependency of the other crates, with every feature. Where it lacks one, a
-//! build of a few crates compiles foreign crates again.
+//! Checks that `hearth-features` lists every dependency of the other crates, with all the features that they
+//! enable. If one is missing, building a subset of the workspace recompiles third-party crates.
 
 use super::Finding;
 use super::layers::Package;

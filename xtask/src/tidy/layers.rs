@@ -1,4 +1,5 @@
-//! Invariants 1 to 3 as far as the dependency graph tells: who may depend on whom.
+//! Checks the crate dependency graph against invariants 1 to 3 of ARCHITECTURE.md: dependencies point down,
+//! cores are pure, and a service uses another service only through its client crate.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -9,22 +10,25 @@ use test_env::is_support_crate;
 
 use super::Finding;
 
-/// Longest allowed chain of our own crates.
+/// Maximum length of a dependency chain of workspace crates.
 const LONGEST_CHAIN: usize = 7;
 
-/// Where a crate stands; arrows point from higher to lower or stay on a level.
+/// A crate's architectural layer, lowest first. A crate may depend only on its own layer or a lower one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Layer {
     Types,
     Core,
+    /// Shared infrastructure that services are built on.
     Frame,
     Client,
     Server,
+    /// Binaries, tools and end-to-end tests.
     Top,
 }
 
-/// Every crate of the house: layer and the service that it belongs to (empty: nobody's own).
-/// A new crate is entered here, which makes its place a decision. A role that only `hearthd` links needs no row.
+/// Each workspace crate with its layer and its owning service, which is empty for shared crates. A new crate
+/// must be added here, so that its layer is a deliberate decision. A server role that only `hearthd` links
+/// needs no entry.
 const TABLE: &[(&str, Layer, &str)] = &[
     ("hearth-types", Layer::Types, ""),
     ("hearth-text", Layer::Types, ""),
@@ -51,7 +55,7 @@ const TABLE: &[(&str, Layer, &str)] = &[
     ("testkit", Layer::Frame, ""),
     ("plasmavmc-image", Layer::Frame, "plasmavmc"),
     ("plasmavmc-hypervisor", Layer::Frame, "plasmavmc"),
-    // For development only: the suite over the hypervisors, and the imitation of one.
+    // For development only: the hypervisor contract test suite and a fake hypervisor.
     ("plasmavmc-contract", Layer::Frame, "plasmavmc"),
     ("chainfire-client", Layer::Client, "chainfire"),
     ("hearth-api", Layer::Client, ""),
@@ -65,7 +69,7 @@ const TABLE: &[(&str, Layer, &str)] = &[
     ("plasmavmc-client", Layer::Client, "plasmavmc"),
     ("plasmavmc-dns", Layer::Client, "plasmavmc"),
     ("chainfire-server", Layer::Server, "chainfire"),
-    // For development only: nothing but xtask and its own tests may stand on it.
+    // For development only: only xtask and the crate's own tests may depend on a simulation.
     ("chainfire-sim", Layer::Server, "chainfire"),
     ("plasmavmc-sim", Layer::Server, "plasmavmc"),
     ("iam-server", Layer::Server, "aegis"),
@@ -92,8 +96,9 @@ const TABLE: &[(&str, Layer, &str)] = &[
     ("xtask", Layer::Top, ""),
 ];
 
-/// Servers that consist of several crates. The parts have their server's layer and may link each other; otherwise only
-/// that server, its simulation and the programs link them. Together they are one link of a chain.
+/// Servers that are split into several crates. The parts are in their server's layer and may depend on each
+/// other. Apart from that, only the server, its simulation and the binaries may depend on them. A server and
+/// its parts count as one crate in a dependency chain.
 const PARTS: &[(&str, &[&str])] = &[
     ("chainfire-server", &["chainfire-member"]),
     ("flashdns-server", &["flashdns-nameserver"]),
@@ -110,14 +115,16 @@ const PARTS: &[(&str, &[&str])] = &[
     ),
 ];
 
-/// The simulation of a server: it links that server and testkit, and only xtask links it.
+/// Each simulation crate with the crate that it simulates. A simulation may depend on that crate and on
+/// testkit, and only xtask may depend on the simulation.
 const SIMULATIONS: &[(&str, &str)] = &[
     ("chainfire-sim", "chainfire-server"),
     ("flaredb-sim", "flaredb-server"),
     ("plasmavmc-sim", "plasmavmc-core"),
 ];
 
-/// What a pure core may not stand on: run time, network, files, clock, randomness.
+/// Crates that a pure core must not depend on: async runtimes, and access to the network, files, the clock or
+/// randomness.
 const IMPURE: &[&str] = &[
     "tokio",
     "tokio-util",
@@ -154,16 +161,16 @@ pub(crate) struct Package {
 #[derive(Debug, Deserialize)]
 pub(super) struct Dependency {
     pub(super) name: String,
-    /// None: ordinary; "dev" or "build" else.
+    /// `None` for a normal dependency, otherwise "dev" or "build".
     pub(super) kind: Option<String>,
     #[serde(default)]
     pub(super) features: Vec<String>,
-    /// The platforms that have it, if not all do.
+    /// The platforms that the dependency is limited to, if any.
     pub(super) target: Option<String>,
 }
 
 impl Package {
-    /// What ends up in the built crate; tests may depend on what they like.
+    /// Returns the names of the normal and build dependencies. Dev-dependencies are unrestricted.
     fn built_on(&self) -> impl Iterator<Item = &str> {
         self.dependencies
             .iter()
@@ -191,7 +198,7 @@ pub(super) fn is_product(name: &str) -> bool {
     !is_tool && !is_simulation && !is_support_crate(name)
 }
 
-/// The server that a crate is a part of, or else the crate itself.
+/// Returns the server that a crate is part of, or the crate itself if it is not a part.
 fn whole(name: &str) -> &str {
     let found = PARTS.iter().find(|(_, parts)| parts.contains(&name));
     found.map_or(name, |(server, _)| server)
@@ -234,9 +241,11 @@ pub(crate) fn check(packages: &[Package]) -> Vec<Finding> {
     findings
 }
 
+/// Checks one dependency. `from` and `to` hold the layer and service of `name` and of `dependency`.
 fn edge(name: &str, from: (Layer, &str), dependency: &str, to: (Layer, &str)) -> Vec<Finding> {
     let mut findings = vec![];
-    // The benchmarks drive guests as the black-box tests do, and `tidy` reads scenarios' headers as `./test` does.
+    // xtask may use two top-layer crates: its benchmarks drive guests with the black-box test harness, and
+    // `tidy` parses scenario headers with the same code as `./test`.
     let test_support = name == "xtask" && ["hearth-tests", "hearth-ci"].contains(&dependency);
     let is_among_support = is_support_crate(name) && is_support_crate(dependency);
     if to.0 > from.0 || (to.0 == Layer::Top && !test_support && !is_among_support) {
@@ -268,14 +277,14 @@ fn edge(name: &str, from: (Layer, &str), dependency: &str, to: (Layer, &str)) ->
             "`{name}` -> `{dependency}` (invariant 3): Chainfire knows nothing of Aegis"
         ));
     }
-    // One server never links another, not even of its own service: each is a process.
+    // Each server is a separate process, so it never links another server, even one of the same service.
     let own = whole(dependency) == simulated.map_or(whole(name), |(_, server)| server);
     if from.0 == Layer::Server && to.0 == Layer::Server && !own {
         findings.push(format!(
             "`{name}` -> `{dependency}`: servers are processes, not libraries"
         ));
     }
-    // The command line links clients, never a server.
+    // The CLI links client crates, never a server.
     if name == "hearth" && to.0 == Layer::Server {
         findings.push(format!(
             "`hearth` -> `{dependency}`: the command line depends on clients only"
@@ -308,7 +317,9 @@ fn longest_chain(packages: &[Package]) -> Option<Finding> {
     })
 }
 
-/// The graph is small (tens of crates): plain recursion; `path` guards against a cycle, such as a server's link to its parts.
+/// Returns the longest dependency chain that starts at `name`. The graph has only tens of crates, so plain
+/// recursion is enough. `path` breaks cycles, such as the self-edge that a server gets from depending on its
+/// own parts.
 fn chain_from<'a>(
     name: &'a str,
     graph: &BTreeMap<&'a str, BTreeSet<&'a str>>,

@@ -1,11 +1,12 @@
-//! Manifests: lints and versions come from the workspace, every foreign crate is explained.
+//! Checks that manifests inherit lints and versions from the workspace, and that every third-party crate is
+//! documented.
 
 use anyhow::{Context, Result};
 use toml::Table;
 
 use super::Finding;
 
-/// A crate's own Cargo.toml.
+/// Checks one crate's Cargo.toml.
 pub(crate) fn check(name: &str, manifest: &str) -> Result<Vec<Finding>> {
     let table: Table = toml::from_str(manifest).with_context(|| format!("Cargo.toml of {name}"))?;
     let mut findings = vec![];
@@ -46,7 +47,7 @@ pub(crate) fn check(name: &str, manifest: &str) -> Result<Vec<Finding>> {
     Ok(findings)
 }
 
-/// Foreign crates of the root manifest without a line in docs/dependencies.md.
+/// Reports dependencies in the root manifest that come from git or have no row in docs/dependencies.md.
 pub(crate) fn undocumented(workspace: &str, document: &str) -> Result<Vec<Finding>> {
     let table: Table = toml::from_str(workspace).context("root Cargo.toml")?;
     let dependencies = table

@@ -1,7 +1,8 @@
-//! `cargo xtask tidy`: the house's invariants 1 to 3, manifests, headers, and a look at sizes.
+//! `cargo xtask tidy`: checks the project's structural rules (crate layers, pure cores, manifests and crate
+//! headers), and reports file sizes.
 //!
-//! The checks are functions from text (metadata JSON, manifests, sources) to findings, so that the
-//! tests can feed them fixtures that break one invariant each.
+//! Each check is a function from text (metadata JSON, manifests, sources) to findings, so that tests can pass
+//! in fixtures that each break one rule.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -24,7 +25,7 @@ mod sources;
 #[cfg(test)]
 mod tests;
 
-/// One broken rule, as it is shown.
+/// A rule violation, as the message that is printed.
 pub(crate) type Finding = String;
 
 pub(crate) fn run() -> Result<ExitCode> {
@@ -56,7 +57,7 @@ pub(crate) fn run() -> Result<ExitCode> {
     })
 }
 
-/// Adds the findings in a crate's sources, and returns the sources.
+/// Appends the findings in a crate's source files to `findings`, and returns the files.
 fn check_sources(
     package: &layers::Package,
     manifest: &str,
@@ -110,7 +111,7 @@ fn metadata(root: &Path) -> Result<String> {
     Ok(String::from_utf8(output.stdout)?)
 }
 
-/// All `.rs` files below `folder`, sorted; build output and generated code are left out.
+/// Returns all `.rs` files under a directory, sorted, except build output and generated code.
 fn rust_files(folder: &Path) -> Result<Vec<PathBuf>> {
     let mut found = vec![];
     let mut open = vec![folder.to_path_buf()];

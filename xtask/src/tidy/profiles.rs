@@ -1,4 +1,5 @@
-//! The build profiles: there are four, `release` optimises every crate, and `dist` optimises every crate fully.
+//! Checks the build profiles: only the four known ones exist, `release` optimises every crate, and `dist`
+//! optimises every crate fully.
 
 use anyhow::{Context, Result};
 use toml::{Table, Value};
@@ -21,7 +22,8 @@ pub(super) fn check(workspace: &str) -> Result<Vec<Finding>> {
             )
         })
         .collect();
-    // An unoptimised crate also slows the crates above it, because they share its instances of generic functions.
+    // An unoptimised crate also slows down its dependents, because they reuse its instantiations of generic
+    // functions.
     for (name, level) in levels(profiles, "release") {
         if level == 0 {
             findings.push(format!(
@@ -29,7 +31,7 @@ pub(super) fn check(workspace: &str) -> Result<Vec<Finding>> {
             ));
         }
     }
-    // `dist` inherits the exceptions of `dev`.
+    // `dist` inherits the per-package overrides of `dev`.
     let mut dist = levels(profiles, "dev");
     dist.extend(levels(profiles, "dist"));
     for (name, _) in dist.iter().filter(|(_, level)| **level < FULL_OPTIMISATION) {
@@ -40,7 +42,7 @@ pub(super) fn check(workspace: &str) -> Result<Vec<Finding>> {
     Ok(findings)
 }
 
-/// The crates that have an optimisation level of their own in a profile.
+/// Returns the per-package `opt-level` overrides of a profile.
 fn levels<'a>(profiles: &'a Table, profile: &str) -> std::collections::BTreeMap<&'a str, i64> {
     let packages = profiles
         .get(profile)

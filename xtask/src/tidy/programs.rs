@@ -1,8 +1,9 @@
-//! Every program that the product runs by a fixed name is in `packaging/host-programs`.
+//! Checks that every external program that the product runs by a literal name is listed in
+//! `packaging/host-programs`.
 
 use super::Finding;
 
-/// The text before a program's name, without white space.
+/// Source text that precedes a program's name, with whitespace removed.
 const CALLS: [&str; 7] = [
     "Command::new(\"",
     "find_program(\"",
@@ -12,7 +13,7 @@ const CALLS: [&str; 7] = [
     "run(job,\"",
     "constPROGRAM:&str=\"",
 ];
-/// The installer runs in an image of its own.
+/// The installer is exempt because it runs in its own image.
 const EXEMPT: &str = "/kindling-installer/";
 
 pub(super) fn unlisted(path: &str, source: &str, list: &str) -> Vec<Finding> {
@@ -28,6 +29,7 @@ pub(super) fn unlisted(path: &str, source: &str, list: &str) -> Vec<Finding> {
         list.lines()
             .any(|row| row.split(';').next().map(str::trim) == Some(name))
     };
+    // Pair the text before each quote with the text after it.
     let literals = code.split_inclusive('"').zip(code.split('"').skip(1));
     let called = literals.filter_map(|(before, literal)| {
         let before: String = before.split_whitespace().collect();

@@ -1,12 +1,13 @@
-//! The largest files and functions, for a look; nothing fails on them.
+//! Prints the largest files and functions. The report is informational and never fails.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 
+/// Number of files and of functions that are listed.
 const SHOWN: usize = 5;
-/// The length to aim under; the count of longer functions is printed.
+/// Target maximum length of a function. The number of longer functions is printed.
 const LONG_FUNCTION: usize = 70;
 
 pub(crate) fn print(files: &[PathBuf], root: &Path) -> Result<()> {
@@ -42,8 +43,8 @@ pub(crate) fn print(files: &[PathBuf], root: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Name and length of every function, by rustfmt's layout (the closing brace stands at the
-/// indentation of the line with `fn`).
+/// Returns the name and line count of every function. This relies on rustfmt's layout, in which the closing
+/// brace has the same indentation as the line with `fn`.
 pub(crate) fn function_lengths(text: &str) -> Vec<(String, usize)> {
     let lines: Vec<&str> = text.lines().collect();
     let mut found = vec![];

@@ -1,4 +1,5 @@
-//! Every test that runs only in `./test --full` is among the expected skips. Running that test does not show a missing entry.
+//! Checks that every test that runs only in `./test --full` is listed in the expected skips. Running the test
+//! itself would not reveal a missing entry.
 
 use super::Finding;
 

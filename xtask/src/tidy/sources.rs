@@ -1,10 +1,12 @@
-//! Sources: pure cores touch nothing of the machine, crates explain themselves, no orphaned to-dos.
+//! Checks on source text: pure cores do no I/O, every `lib.rs` has a complete header, unit tests can run, and
+//! every to-do names an issue.
 
 use std::path::Path;
 
 use super::Finding;
 
-/// What a pure core's code may not name. Address types (`std::net::Ipv4Addr`) are plain data.
+/// Identifiers that a pure core must not use. Address types such as `std::net::Ipv4Addr` are allowed, because
+/// they are plain data.
 const IMPURE: &[&str] = &[
     "std::fs",
     "std::env",
@@ -29,7 +31,7 @@ const IMPURE: &[&str] = &[
     "async fn",
 ];
 
-/// Spelled apart so that this file does not find itself.
+/// The marker is split so that this file does not match its own check.
 const UNDONE: &str = concat!("TO", "DO");
 
 pub(crate) fn impure(shown: &str, text: &str) -> Vec<Finding> {
@@ -47,7 +49,7 @@ pub(crate) fn impure(shown: &str, text: &str) -> Vec<Finding> {
     findings
 }
 
-/// Lines of `text` with their numbers, without blocks that stand under `#[cfg(test)]`.
+/// Returns the numbered lines of `text`, except those of items marked `#[cfg(test)]`.
 pub(super) fn without_tests(text: &str) -> Vec<(usize, &str)> {
     let mut kept = vec![];
     let mut lines = text.lines().enumerate();
@@ -56,7 +58,8 @@ pub(super) fn without_tests(text: &str) -> Vec<(usize, &str)> {
             kept.push((index + 1, line));
             continue;
         }
-        // rustfmt's layout: the item ends with `;` on its line, or with a `}` at its indentation.
+        // In rustfmt's layout, the item ends with an unindented line that ends in `;`, or with a `}` at the
+        // attribute's indentation.
         let indent = line.len() - line.trim_start().len();
         let closing = format!("{}}}", " ".repeat(indent));
         for (_, inner) in lines.by_ref() {
@@ -77,7 +80,7 @@ pub(crate) fn is_test_file(path: &Path) -> bool {
     })
 }
 
-/// Cargo silently ignores the unit tests of a crate with `test = false`.
+/// Reports unit tests in a crate with `test = false`, which cargo silently ignores.
 pub(crate) fn unrun_test(shown: &str, text: &str, manifest: &str) -> Option<Finding> {
     let is_test = |line: &str| line == "#[test]" || line.starts_with("#[tokio::test");
     (manifest.lines().any(|line| line == "test = false") && text.lines().map(str::trim).any(is_test)).then(
@@ -89,7 +92,8 @@ pub(crate) fn unrun_test(shown: &str, text: &str, manifest: &str) -> Option<Find
     )
 }
 
-/// lib.rs opens with: what it is, what it does not know, entry points, invariants.
+/// Checks that `lib.rs` starts by stating what the crate is, what it does not know, its entry points and its
+/// invariants.
 pub(crate) fn header(name: &str, lib: &str) -> Vec<Finding> {
     let text: String = lib
         .lines()
@@ -122,7 +126,7 @@ pub(crate) fn header(name: &str, lib: &str) -> Vec<Finding> {
     )]
 }
 
-/// A to-do belongs to an issue: the word is followed by `(#NUMBER)`.
+/// Reports each to-do marker that is not followed by an issue number, as `(#NUMBER)`.
 pub(crate) fn unowned(shown: &str, text: &str) -> Vec<Finding> {
     let mut findings = vec![];
     for (index, line) in text.lines().enumerate() {

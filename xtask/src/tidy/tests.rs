@@ -1,8 +1,9 @@
-//! Each invariant is broken on purpose in a fixture; the sound fixture has no finding.
+//! Tests of the tidy checks. The valid fixture has no findings, and each test breaks one rule. Invariants are
+//! numbered as in ARCHITECTURE.md.
 
 use super::{layers, manifests, sizes, sources};
 
-/// A small house in the form of `cargo metadata --no-deps`, without any fault.
+/// Returns a small valid workspace in the format of `cargo metadata --no-deps`.
 fn sound() -> serde_json::Value {
     serde_json::from_str(include_str!("../../fixtures/sound.json")).unwrap()
 }
@@ -136,7 +137,7 @@ fn invariant_3_a_service_on_anothers_inside() {
     breaks("hearth", "plasmavmc-server", "clients only");
 }
 
-/// The findings for crates that each depend on the next.
+/// Returns the findings for a space-separated list of crates in which each depends on the next.
 fn findings_of_chain(chain: &str) -> String {
     let names = Vec::from_iter(chain.split(' '));
     let packages = names.iter().enumerate().map(|(index, name)| {

@@ -1,4 +1,4 @@
-//! Locks and elections as the servers offer them.
+//! Tests of the server-side lock and election APIs.
 
 use anyhow::{Context, Result, ensure};
 use etcd_client::{Client, LockOptions, ProclaimOptions, ResignOptions};
@@ -18,7 +18,7 @@ pub(crate) async fn lock(client: &mut Client) -> Result<()> {
         other.lock(wanted, Some(options)).await
     });
     tokio::time::sleep(std::time::Duration::from_millis(300)).await;
-    ensure!(!waiting.is_finished(), "a lock was given to two");
+    ensure!(!waiting.is_finished(), "two clients hold the same lock");
     client.unlock(own).await?;
     let second = waiting.await??;
     client.unlock(second.key()).await?;
@@ -46,7 +46,7 @@ pub(crate) async fn election(client: &mut Client) -> Result<()> {
         .resign(Some(ResignOptions::new().with_leader(leader)))
         .await?;
     let Err(error) = client.leader(name).await else {
-        anyhow::bail!("who resigned still leads")
+        anyhow::bail!("the leader that resigned is still the leader")
     };
     ensure!(error.to_string().contains("election: no leader"), "{error}");
     client.lease_revoke(lease).await?;

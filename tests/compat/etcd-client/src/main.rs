@@ -1,10 +1,12 @@
-//! The Rust `etcd-client` crate, unmodified, against the servers named on the command line.
+//! Runs the unmodified Rust `etcd-client` crate against the servers named on the command line.
 //!
-//! `etcd-client-tour HOST:PORT[,HOST:PORT...] [all [CA CERT KEY]]` goes through everything that the crate offers. It prints one
-//! line for each step that passed and ends with a non-zero code at the first that did not. It uses keys under
-//! `/compat/etcd-client/` only and removes them. With `all` it also changes members, and makes users and switches
-//! authentication on and off: for servers that are the test's own. Their tokens must end after three seconds. With the
-//! files of a certificate everything goes over TLS, and authentication is on from the beginning.
+//! `etcd-client-tour HOST:PORT[,HOST:PORT...] [all [CA CERT KEY]]` exercises the crate's whole API. It prints
+//! one line for each step that passes, and exits with a non-zero code at the first failure. It uses only keys
+//! under `/compat/etcd-client/`, and removes them.
+//!
+//! With `all`, it also changes the membership, creates users, and enables and disables authentication, so use
+//! that only on servers that the test owns. Their tokens must expire after three seconds. With certificate
+//! files, all connections use TLS and authentication is enabled from the start.
 
 mod concurrency;
 mod maintenance;
@@ -101,7 +103,7 @@ async fn put_and_get(client: &mut Client) -> Result<()> {
         .await?;
     ensure!(previous.prev_key().context("no previous value")?.value() == b"1");
     let got = client.get(key("a"), None).await?;
-    let kv = got.kvs().first().context("the key is not there")?;
+    let kv = got.kvs().first().context("the key does not exist")?;
     ensure!(kv.value() == b"2" && kv.create_revision() == revision && kv.mod_revision() == revision + 1);
     ensure!(kv.version() == 2, "version is {}", kv.version());
     let gone = client
@@ -157,8 +159,11 @@ async fn transaction(client: &mut Client) -> Result<()> {
             .and_then([TxnOp::put(key("t"), "mine", None)])
             .or_else([TxnOp::get(key("t"), None)])
     };
-    ensure!(client.txn(create()).await?.succeeded(), "the first create lost");
-    ensure!(!client.txn(create()).await?.succeeded(), "the second create won");
+    ensure!(client.txn(create()).await?.succeeded(), "the first create failed");
+    ensure!(
+        !client.txn(create()).await?.succeeded(),
+        "the second create succeeded"
+    );
     let twice = Txn::new().and_then([TxnOp::put(key("t"), "a", None), TxnOp::put(key("t"), "b", None)]);
     let Err(error) = client.txn(twice).await else {
         bail!("a key was put twice in one transaction")
@@ -252,7 +257,7 @@ async fn compaction(client: &mut Client) -> Result<()> {
         let message = stream
             .message()
             .await?
-            .context("the stream ended without telling of the compaction")?;
+            .context("the stream ended without reporting the compaction")?;
         ensure!(message.events().is_empty(), "an event from before the compaction");
         if message.canceled() {
             ensure!(

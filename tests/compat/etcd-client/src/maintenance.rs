@@ -1,4 +1,4 @@
-//! Alarms, hashes, snapshots, leadership and membership.
+//! Tests of alarms, hashes, snapshots, leadership transfer and membership.
 
 use anyhow::{Context, Result, bail, ensure};
 use etcd_client::{AlarmAction, AlarmOptions, AlarmType, Client, MemberAddOptions};
@@ -26,7 +26,7 @@ pub(crate) async fn hashes(client: &mut Client) -> Result<()> {
     ensure!(all.header().is_some() && all.hash() != 0);
     let keys = client.hash_kv(0).await?;
     ensure!(keys.header().is_some() && keys.hash() != 0);
-    // The tour has compacted before.
+    // An earlier step has compacted the history.
     ensure!(keys.compact_version() > 0 && keys.hash_revision() >= keys.compact_version());
     let Err(error) = client.hash_kv(i64::MAX).await else {
         bail!("a future revision was hashed")
@@ -46,13 +46,13 @@ pub(crate) async fn snapshot(client: &mut Client) -> Result<()> {
     let mut got = 0;
     let mut before = None;
     while let Some(piece) = stream.message().await? {
-        ensure!(!piece.blob().is_empty(), "an empty piece");
+        ensure!(!piece.blob().is_empty(), "an empty chunk");
         got += piece.blob().len() as u64;
         let left = piece.remaining_bytes();
         if let Some(before) = before.replace(left + got) {
             ensure!(
                 before == left + got,
-                "the whole was {before}, and is {}",
+                "the total size changed from {before} to {}",
                 left + got
             );
         }
@@ -63,7 +63,8 @@ pub(crate) async fn snapshot(client: &mut Client) -> Result<()> {
     bail!("the stream ended early, after {got} bytes")
 }
 
-/// To the next member, and that one says so. Only the leader itself takes the request.
+/// Transfers leadership to a follower, and waits until that member reports itself as the leader. Only the
+/// current leader accepts the request.
 pub(crate) async fn move_leader(servers: &Servers) -> Result<()> {
     let mut ids = Vec::new();
     let mut leading = None;
@@ -78,7 +79,7 @@ pub(crate) async fn move_leader(servers: &Servers) -> Result<()> {
         }
     }
     let (next, endpoint) = *ids.first().context("one member only")?;
-    leading.context("nobody leads")?.move_leader(next).await?;
+    leading.context("no leader")?.move_leader(next).await?;
     let mut follower = servers.connect_to(endpoint).await?;
     while follower.status().await?.leader() != next {
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
@@ -86,14 +87,16 @@ pub(crate) async fn move_leader(servers: &Servers) -> Result<()> {
     Ok(())
 }
 
-/// A learner that never starts. The crate reads the members without linearizability, so all is asked of one server.
+/// Adds, updates and removes a learner that never starts. The crate's member list is not linearizable, so all
+/// requests go to one server.
 pub(crate) async fn members(servers: &Servers) -> Result<()> {
     let one = servers.endpoints.get(..1).context("no endpoint")?;
     let client = &mut servers.connect_to(one).await?;
     let before = client.member_list().await?.members().len();
     let url = "https://127.0.0.1:9";
     let learner = MemberAddOptions::new().with_is_learner();
-    // The leader is a new one (see above), and may not have heard of everybody yet; etcd refuses alike.
+    // The previous step moved the leader, which may not have heard from every member yet. etcd rejects the
+    // request in the same way.
     let mut tries = 0;
     let added = loop {
         match client.member_add([url], Some(learner.clone())).await {

@@ -1,4 +1,4 @@
-//! The servers, and how they are connected to.
+//! The endpoints under test and their connection options.
 
 use anyhow::{Result, ensure};
 use etcd_client::{Certificate, Client, ConnectOptions, Identity, TlsOptions};
@@ -6,12 +6,12 @@ use etcd_client::{Certificate, Client, ConnectOptions, Identity, TlsOptions};
 pub(crate) struct Servers {
     pub(crate) endpoints: Vec<String>,
     tls: Option<TlsOptions>,
-    /// Whom the calls are made as: name and password.
+    /// The name and password to authenticate with.
     pub(crate) user: Option<(String, String)>,
 }
 
 impl Servers {
-    /// `files`: certificate authority, certificate and key; none for plain text.
+    /// `files` holds the paths of the CA certificate, client certificate and key, or is empty for plaintext.
     pub(crate) fn new(endpoints: &str, files: &[String]) -> Result<Servers> {
         let texts = files.iter().map(std::fs::read_to_string);
         let texts = texts.collect::<std::io::Result<Vec<String>>>()?;
@@ -37,7 +37,7 @@ impl Servers {
         })
     }
 
-    /// How to connect, but for the user.
+    /// Returns the connection options without credentials.
     pub(crate) fn options(&self) -> ConnectOptions {
         match &self.tls {
             Some(tls) => ConnectOptions::new().with_tls(tls.clone()),
@@ -45,14 +45,14 @@ impl Servers {
         }
     }
 
-    /// To all of them.
+    /// Connects to all endpoints.
     pub(crate) async fn connect(&self) -> Result<Client> {
         self.connect_to(&self.endpoints).await
     }
 
     pub(crate) async fn connect_to(&self, endpoints: &[String]) -> Result<Client> {
         let options = match &self.user {
-            // Tokens end while a step takes its time.
+            // Refresh tokens automatically, because they can expire during a slow step.
             Some((name, password)) => self
                 .options()
                 .with_user(name, password)

@@ -1,4 +1,4 @@
-//! Users, roles and tokens.
+//! Tests of users, roles and auth tokens.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use etcd_client::{Client, Permission, PermissionType, RoleRevokePermissionOption
 
 use crate::{key, servers::Servers};
 
-/// Longer than a token lives.
+/// A wait that is longer than a token's lifetime.
 const TOKEN_GONE: Duration = Duration::from_secs(5);
 
 pub(crate) async fn roles(client: &mut Client) -> Result<()> {
@@ -15,7 +15,7 @@ pub(crate) async fn roles(client: &mut Client) -> Result<()> {
     client.role_get("role1").await?;
     client.role_delete("role1").await?;
     let Err(error) = client.role_get("role1").await else {
-        bail!("a deleted role is there")
+        bail!("a deleted role still exists")
     };
     ensure!(error.to_string().contains("role name not found"), "{error}");
     client.role_add("role2").await?;
@@ -65,7 +65,7 @@ pub(crate) async fn users(client: &mut Client) -> Result<()> {
     ensure!(made == ["usr1", "usr2", "usr3"], "{made:?}");
     client.user_delete("usr2").await?;
     let Err(error) = client.user_get("usr2").await else {
-        bail!("a deleted user is there")
+        bail!("a deleted user still exists")
     };
     ensure!(error.to_string().contains("user name not found"), "{error}");
     client.user_change_password("usr1", "pwd2").await?;
@@ -81,7 +81,7 @@ pub(crate) async fn users(client: &mut Client) -> Result<()> {
     Ok(())
 }
 
-/// From here on every call is a user's.
+/// Enables authentication. All later connections authenticate as `root`.
 pub(crate) async fn switch_on(servers: &mut Servers) -> Result<()> {
     let mut client = servers.connect().await?;
     client.user_add("root", "rootpwd", None).await?;
@@ -89,9 +89,9 @@ pub(crate) async fn switch_on(servers: &mut Servers) -> Result<()> {
     client.user_grant_role("root", "root").await?;
     client.auth_enable().await?;
     let Err(error) = client.put(key("auth"), "1", None).await else {
-        bail!("a write without a user went through")
+        bail!("a write without a user succeeded")
     };
-    // Over TLS it is the name in the certificate, which no user has.
+    // Over TLS, the caller is identified by the certificate's name, which matches no user.
     let refused = ["user name is empty", "permission denied"];
     ensure!(
         refused.iter().any(|text| error.to_string().contains(text)),
@@ -101,12 +101,12 @@ pub(crate) async fn switch_on(servers: &mut Servers) -> Result<()> {
     Ok(())
 }
 
-/// Tokens come and go; at the end everybody may do everything again.
+/// Tests wrong passwords, token expiry and token refresh, and then disables authentication.
 pub(crate) async fn authentication(servers: &mut Servers) -> Result<()> {
     let endpoints = &servers.endpoints;
     let wrong = servers.options().with_user("root", "guessed");
     let Err(error) = Client::connect(endpoints, Some(wrong)).await else {
-        bail!("a wrong password was taken")
+        bail!("a wrong password was accepted")
     };
     ensure!(error.to_string().contains("authentication failed"), "{error}");
 
@@ -115,11 +115,12 @@ pub(crate) async fn authentication(servers: &mut Servers) -> Result<()> {
     stale.put(key("auth"), "2", None).await?;
     tokio::time::sleep(TOKEN_GONE).await;
     let Err(error) = stale.get(key("auth"), None).await else {
-        bail!("a token outlived its time")
+        bail!("an expired token was accepted")
     };
     ensure!(error.to_string().contains("invalid auth token"), "{error}");
 
-    // The crate signs in again where it knows the error; locks say it in another way than the rest.
+    // The crate authenticates again when it recognises the expired-token error. The lock API reports that
+    // error differently from the other APIs.
     let mut root = servers.connect().await?;
     tokio::time::sleep(TOKEN_GONE).await;
     ensure!(root.get(key("auth"), None).await?.kvs().len() == 1);

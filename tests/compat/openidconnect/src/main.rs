@@ -1,8 +1,10 @@
-//! A program that signs people in with Aegis by way of the `openidconnect` crate, as its documentation has it. The crate takes
-//! any HTTP client: here `curl` is it, so that no second TLS library is built.
+//! An OAuth client that signs users in with Aegis through the `openidconnect` crate, following the crate's
+//! documentation. The crate accepts any HTTP client. This program uses `curl`, to avoid building a second TLS
+//! library.
 //!
-//! Arguments: issuer, file of the authority, secret of the program `wiki`, id and secret of a service account. It prints each
-//! address that a person is to open and reads where the person came out; the last line is `done`.
+//! The arguments are the issuer, the CA file, the secret of the client `wiki`, and the ID and secret of a
+//! service account. The program prints each URL that the user must open, and reads the URL at which the
+//! browser ended up. Its last line of output is `done`.
 
 use std::io::{BufRead as _, Write as _};
 use std::process::{Command, Stdio};
@@ -12,41 +14,68 @@ use openidconnect::core::{
     CoreAuthenticationFlow, CoreClient, CoreErrorResponseType, CoreProviderMetadata, CoreUserInfoClaims,
 };
 use openidconnect::{
-    AccessTokenHash, AuthorizationCode, ClientId, ClientSecret, CsrfToken, DeviceAuthorizationUrl, HttpRequest,
-    HttpResponse, IssuerUrl, Nonce, OAuth2TokenResponse as _, PkceCodeChallenge, RedirectUrl,
+    AccessTokenHash, AuthorizationCode, ClientId, ClientSecret, CsrfToken, DeviceAuthorizationUrl,
+    HttpRequest, HttpResponse, IssuerUrl, Nonce, OAuth2TokenResponse as _, PkceCodeChallenge, RedirectUrl,
     RequestTokenError, Scope, TokenResponse as _, http,
 };
 
 const CALLBACK: &str = "https://wiki.example/cb";
 
-/// Carries a request.
+/// Sends an HTTP request with `curl`.
 fn curl(ca: &str, request: HttpRequest) -> Result<HttpResponse, std::io::Error> {
     let mut command = Command::new("curl");
-    command.args(["-sS", "-i", "--http1.1", "--max-time", "60", "--noproxy", "*", "-H", "Expect:", "--cacert", ca]);
+    command.args([
+        "-sS",
+        "-i",
+        "--http1.1",
+        "--max-time",
+        "60",
+        "--noproxy",
+        "*",
+        "-H",
+        "Expect:",
+        "--cacert",
+        ca,
+    ]);
     command.args(["-X", request.method().as_str(), "--data-binary", "@-"]);
     for (name, value) in request.headers() {
-        command.arg("-H").arg(format!("{name}: {}", value.to_str().unwrap_or_default()));
+        command
+            .arg("-H")
+            .arg(format!("{name}: {}", value.to_str().unwrap_or_default()));
     }
     let mut child = command
         .arg(request.uri().to_string())
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()?;
-    child.stdin.take().map(|mut input| input.write_all(request.body())).transpose()?;
+    child
+        .stdin
+        .take()
+        .map(|mut input| input.write_all(request.body()))
+        .transpose()?;
     let output = child.wait_with_output()?;
     let wrong = || std::io::Error::other("curl got no answer");
-    let end = output.stdout.windows(4).position(|four| four == b"\r\n\r\n").ok_or_else(wrong)?;
+    let end = output
+        .stdout
+        .windows(4)
+        .position(|four| four == b"\r\n\r\n")
+        .ok_or_else(wrong)?;
     let head = String::from_utf8_lossy(&output.stdout[..end]).into_owned();
     let mut lines = head.lines();
-    let status = lines.next().and_then(|line| line.split(' ').nth(1)).ok_or_else(wrong)?;
+    let status = lines
+        .next()
+        .and_then(|line| line.split(' ').nth(1))
+        .ok_or_else(wrong)?;
     let mut response = http::Response::builder().status(status);
     for (name, value) in lines.filter_map(|line| line.split_once(": ")) {
         response = response.header(name, value);
     }
-    response.body(output.stdout[end + 4..].to_vec()).map_err(std::io::Error::other)
+    response
+        .body(output.stdout[end + 4..].to_vec())
+        .map_err(std::io::Error::other)
 }
 
-/// Sends a person to an address and returns where they came out.
+/// Prints a URL for the user to open, and reads the URL at which the browser ended up.
 fn person(url: &str) -> Result<String> {
     println!("{url}");
     let mut line = String::new();
@@ -62,7 +91,8 @@ fn main() -> Result<()> {
     let http = |request: HttpRequest| curl(ca, request);
     let provider = CoreProviderMetadata::discover(&IssuerUrl::new(issuer.clone())?, &http)?;
 
-    // Code and PKCE; the ID token with its nonce and the hash of the access token; who it is; the next tokens.
+    // Authorization code flow with PKCE. Verify the ID token's nonce and access token hash, fetch the user
+    // info, and refresh the tokens.
     let client = CoreClient::from_provider_metadata(
         provider.clone(),
         ClientId::new("wiki".to_owned()),
@@ -71,59 +101,96 @@ fn main() -> Result<()> {
     .set_redirect_uri(RedirectUrl::new(CALLBACK.to_owned())?);
     let (challenge, verifier) = PkceCodeChallenge::new_random_sha256();
     let (url, state, nonce) = client
-        .authorize_url(CoreAuthenticationFlow::AuthorizationCode, CsrfToken::new_random, Nonce::new_random)
+        .authorize_url(
+            CoreAuthenticationFlow::AuthorizationCode,
+            CsrfToken::new_random,
+            Nonce::new_random,
+        )
         .add_scope(Scope::new("profile".to_owned()))
         .set_pkce_challenge(challenge)
         .url();
     let back: http::Uri = person(url.as_str())?.parse()?;
     let value = |name: &str| {
-        let pairs = back.query().unwrap_or_default().split('&').filter_map(|pair| pair.split_once('='));
-        pairs.into_iter().find(|(key, _)| *key == name).map(|(_, value)| value.to_owned())
+        let pairs = back
+            .query()
+            .unwrap_or_default()
+            .split('&')
+            .filter_map(|pair| pair.split_once('='));
+        pairs
+            .into_iter()
+            .find(|(key, _)| *key == name)
+            .map(|(_, value)| value.to_owned())
     };
-    ensure!(value("state").as_ref() == Some(state.secret()), "another state: {back}");
+    ensure!(
+        value("state").as_ref() == Some(state.secret()),
+        "wrong state: {back}"
+    );
     let code = AuthorizationCode::new(value("code").context("no code")?);
-    let tokens = client.exchange_code(code)?.set_pkce_verifier(verifier).request(&http)?;
+    let tokens = client
+        .exchange_code(code)?
+        .set_pkce_verifier(verifier)
+        .request(&http)?;
     let id = tokens.id_token().context("no ID token")?;
     let known = client.id_token_verifier();
     let claims = id.claims(&known, &nonce)?;
-    let hash = AccessTokenHash::from_token(tokens.access_token(), id.signing_alg()?, id.signing_key(&known)?)?;
-    ensure!(claims.access_token_hash() == Some(&hash), "another access token");
+    let hash =
+        AccessTokenHash::from_token(tokens.access_token(), id.signing_alg()?, id.signing_key(&known)?)?;
+    ensure!(
+        claims.access_token_hash() == Some(&hash),
+        "wrong access token hash"
+    );
     let who: CoreUserInfoClaims = client
         .user_info(tokens.access_token().clone(), Some(claims.subject().clone()))?
         .request(&http)?;
-    ensure!(who.preferred_username().map(|name| name.as_str()) == Some("root"), "{who:?}");
+    ensure!(
+        who.preferred_username().map(|name| name.as_str()) == Some("root"),
+        "{who:?}"
+    );
     let refresh = tokens.refresh_token().context("no refresh token")?;
     let next = client.exchange_refresh_token(refresh)?.request(&http)?;
-    let again = next.id_token().context("no ID token")?.claims(&known, |_: Option<&Nonce>| Ok(()))?;
-    ensure!(again.subject() == claims.subject(), "somebody else");
+    let again = next
+        .id_token()
+        .context("no ID token")?
+        .claims(&known, |_: Option<&Nonce>| Ok(()))?;
+    ensure!(again.subject() == claims.subject(), "the subject changed");
     // A client that lost the response may repeat the request, until it has used the successor.
     let retried = client.exchange_refresh_token(refresh)?.request(&http)?;
     let successor = retried.refresh_token().context("no refresh token")?;
     let last = client.exchange_refresh_token(successor)?.request(&http)?;
     let last = last.refresh_token().context("no refresh token")?;
-    for (token, what) in [(refresh, "a reused refresh token"), (last, "the newest token of a revoked family")] {
+    for (token, what) in [
+        (refresh, "a reused refresh token"),
+        (last, "the newest token of a revoked family"),
+    ] {
         let result = client.exchange_refresh_token(token)?.request(&http);
         let refused = matches!(&result, Err(RequestTokenError::ServerResponse(error))
             if *error.error() == CoreErrorResponseType::InvalidGrant);
         ensure!(refused, "{what} was not refused with invalid_grant: {result:?}");
     }
 
-    // A service account.
+    // Client credentials flow for a service account.
     let account = CoreClient::from_provider_metadata(
         provider.clone(),
         ClientId::new(robot.clone()),
         Some(ClientSecret::new(robot_secret.clone())),
     );
     let tokens = account.exchange_client_credentials()?.request(&http)?;
-    ensure!(tokens.expires_in().is_some_and(|life| life.as_secs() <= 600), "a long life");
+    ensure!(
+        tokens.expires_in().is_some_and(|ttl| ttl.as_secs() <= 600),
+        "the token lives too long"
+    );
 
-    // A device, let in by the person.
+    // Device authorization flow, approved by the user.
     let device = CoreClient::from_provider_metadata(provider, ClientId::new("hearth-cli".to_owned()), None)
-        .set_device_authorization_url(DeviceAuthorizationUrl::new(format!("{issuer}/oauth2/device_authorization"))?);
+        .set_device_authorization_url(DeviceAuthorizationUrl::new(format!(
+            "{issuer}/oauth2/device_authorization"
+        ))?);
     let begun: openidconnect::core::CoreDeviceAuthorizationResponse =
         device.exchange_device_code().request(&http)?;
     person(begun.verification_uri_complete().context("no address")?.secret())?;
-    let tokens = device.exchange_device_access_token(&begun)?.request(&http, std::thread::sleep, None)?;
+    let tokens = device
+        .exchange_device_access_token(&begun)?
+        .request(&http, std::thread::sleep, None)?;
     ensure!(tokens.refresh_token().is_some(), "no refresh token");
     println!("done");
     Ok(())

@@ -1,4 +1,4 @@
-//! The steps and tests that some changed files can affect.
+//! The CI steps and tests that a set of changed files can affect.
 
 use std::collections::BTreeSet;
 
@@ -6,22 +6,22 @@ use std::collections::BTreeSet;
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct TestModule {
     pub(crate) package: String,
-    /// As in the tests' names: `functional::backups`.
+    /// The module path as it appears in test names, such as `functional::backups`.
     pub(crate) module: String,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Selection {
     pub(crate) steps: BTreeSet<&'static str>,
-    /// The crates of which every test runs.
+    /// Crates whose tests all run.
     pub(crate) packages: BTreeSet<String>,
     pub(crate) modules: BTreeSet<TestModule>,
-    /// Further crates whose tests must still compile.
+    /// Additional crates whose tests are compiled but not run.
     pub(super) compiled: BTreeSet<String>,
 }
 
 impl Selection {
-    /// The nextest filter.
+    /// Returns the nextest filter expression that matches the selected tests.
     pub(crate) fn filter(&self) -> String {
         let packages = self.packages.iter().map(|name| format!("package(={name})"));
         let modules = self.modules.iter().map(|test| {
@@ -31,7 +31,7 @@ impl Selection {
         packages.chain(modules).collect::<Vec<_>>().join(" | ")
     }
 
-    /// The crates whose programs and tests are built.
+    /// Returns the crates whose binaries and tests must be built.
     pub(crate) fn built_packages(&self) -> BTreeSet<&str> {
         let of_modules = self.modules.iter().map(|test| &test.package);
         let names = self.packages.iter().chain(&self.compiled).chain(of_modules);

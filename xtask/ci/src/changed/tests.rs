@@ -1,4 +1,4 @@
-//! Selections in this repository.
+//! Tests of change-based test selection, run against this repository.
 
 use super::*;
 use crate::parts;
@@ -8,7 +8,8 @@ fn workspace() -> Workspace {
     Workspace::load(&crate::git::files().unwrap()).unwrap()
 }
 
-/// The selected steps, crates and scenarios, and after `part:` the parts of `--full` that become stale.
+/// Returns the selected steps (prefixed `step:`), scenarios and crates, and the parts of `--full` whose
+/// results become stale (prefixed `part:`).
 fn names(selection: &Selection) -> Vec<String> {
     let steps = selection.steps.iter().map(|step| format!("step:{step}"));
     let modules = selection.modules.iter().map(|test| test.module.clone());
@@ -19,7 +20,7 @@ fn names(selection: &Selection) -> Vec<String> {
         .collect()
 }
 
-/// A changed file, what it must select, and what it must leave out.
+/// Each case is a changed file, the names that it must select, and the names that it must not select.
 const CASES: &[[&str; 3]] = &[
     [
         "crates/plasmavmc/plasmavmc-backups/src/retention.rs",
@@ -140,7 +141,7 @@ fn only_the_selected_crates_are_built() {
         built.contains("hearthd") && built.contains("hearth-tests"),
         "{built:?}"
     );
-    // Its tests import the changed crate, so they must compile.
+    // The tests of `iam-server` import the changed crate, so they are compiled although they do not run.
     assert!(built.contains("iam-server") && !selection.packages.contains("iam-server"));
     assert!(!built.contains("plasmavmc-agent"), "{built:?}");
 }

@@ -1,4 +1,4 @@
-//! Questions by `dnsperf`, and edits beside them.
+//! Generates queries with `dnsperf`, and optionally edits records at the same time.
 
 use std::{
     io::Write,
@@ -15,24 +15,21 @@ use tokio::runtime::Runtime;
 
 use super::servers::{Place, Product, Server, zone};
 
-/// Edits a second.
 const EDITS: u32 = 100;
-/// Names that edits go round.
+/// Number of names that the edits cycle through.
 const EDITED_NAMES: u32 = 1000;
-/// Questions a second while it is measured how long an answer takes.
+/// Query rate during latency measurements.
 pub(super) const PACE: u32 = 10_000;
-/// Connections over TCP.
 const CONNECTIONS: &str = "20";
-/// Questions on their way at once.
 const OUTSTANDING: &str = "400";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Load {
-    /// Addresses of names, over UDP.
+    /// Address queries for existing names, over UDP.
     Found,
-    /// Names that do not exist, over UDP.
+    /// Queries for names that do not exist, over UDP.
     Missing,
-    /// Addresses of names, over TCP.
+    /// Address queries for existing names, over TCP.
     Stream,
 }
 
@@ -48,19 +45,19 @@ impl Load {
     }
 }
 
-/// How much a server answers, and how many edits it took meanwhile.
+/// A server's query throughput, and the rate of concurrent edits.
 pub(super) struct Rate {
     pub(super) per_cpu_second: f64,
     pub(super) edits_per_second: f64,
 }
 
-/// How long an answer takes at [`PACE`].
+/// Response latency at [`PACE`].
 pub(super) struct Latency {
     pub(super) p50_us: f64,
     pub(super) p99_us: f64,
 }
 
-/// Asks as much as it answers, and then at an even pace.
+/// Measures throughput at the maximum query rate, and then latency at a fixed rate.
 pub(super) fn measure(
     server: &Server,
     questions: &Path,
@@ -116,7 +113,7 @@ fn dnsperf(server: &Server, questions: &Path, load: Load, length: Duration, more
 
 pub(super) fn flood(server: &Server, questions: &Path, load: Load, length: Duration) -> Result<Rate> {
     let before = server.cpu()?;
-    // Without a rate dnsperf 2.10 waits between questions over TCP.
+    // Without a rate limit, dnsperf 2.10 pauses between queries over TCP.
     let said = dnsperf(server, questions, load, length, &["-Q", "10000000"])?;
     let used = server.cpu()? - before;
     let code = if load == Load::Missing {
@@ -149,7 +146,7 @@ pub(super) fn completed(report: &str, code: &str) -> Result<f64> {
 
 fn pace(server: &Server, questions: &Path, load: Load, length: Duration) -> Result<Latency> {
     let said = dnsperf(server, questions, load, length, &["-v", "-Q", &PACE.to_string()])?;
-    // `> NOERROR h1.z1000.example. A 0.000147`
+    // A response line looks like `> NOERROR h1.z1000.example. A 0.000147`.
     let answers = said.lines().filter(|line| line.starts_with("> "));
     let seconds = answers.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
     let mut micros: Vec<f64> = seconds.map(|seconds| seconds * 1e6).collect();
@@ -161,11 +158,11 @@ fn pace(server: &Server, questions: &Path, load: Load, length: Duration) -> Resu
     })
 }
 
-/// Who changes names while others ask.
+/// Changes records while the queries run.
 pub(super) enum Editor<'a> {
-    /// `nsupdate`, which waits for more lines.
+    /// Sends dynamic updates through the stdin of a running `nsupdate`.
     Updates { child: Child, zone: String },
-    /// What PlasmaVMC does when a VM starts.
+    /// Publishes VM names in Chainfire, as PlasmaVMC does when a VM starts.
     Machines { store: Client, runtime: &'a Runtime },
 }
 
@@ -179,7 +176,8 @@ impl Drop for Editor<'_> {
 }
 
 impl<'a> Editor<'a> {
-    /// An editor of the zone with so many records; `None`: the server takes no edits.
+    /// Creates an editor for the zone that has `records` records. Returns `None` if `records` is `None` or
+    /// the server does not accept edits.
     pub(super) fn new(
         server: &Server,
         place: &Place,
@@ -229,7 +227,8 @@ impl<'a> Editor<'a> {
         Ok(())
     }
 
-    /// Edits [`EDITS`] times a second while `work` runs; how many it were, for a busy machine may not come to that.
+    /// Edits at [`EDITS`] while `work` runs. Also returns the achieved rate, which can be lower on a busy
+    /// host.
     fn edit_during<T>(&mut self, work: impl FnOnce() -> Result<T>) -> Result<(T, f64)> {
         let over = AtomicBool::new(false);
         std::thread::scope(|scope| {

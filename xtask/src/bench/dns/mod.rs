@@ -1,11 +1,14 @@
-//! `cargo xtask bench dns`: the same zones and questions to NSD, to Knot and to FlashDNS, in turn, by `dnsperf`.
+//! `cargo xtask bench dns`: runs `dnsperf` with the same zones and queries against NSD, Knot and FlashDNS in
+//! turn.
 //!
-//! The server that is asked has the first core to itself; `dnsperf`, the store and whoever edits share the second. What counts is how
-//! many questions a second of the server's processor time answers, its kernel time included: of what else runs on the machine that
-//! depends least. FlashDNS has everything on that it has by default and may have (cookies, counters, rate limit, forwarding).
+//! The server under test has the first core to itself. `dnsperf`, Chainfire and the record editor share the
+//! second. The metric is queries answered per second of the server's CPU time, including kernel time, because
+//! other work on the host affects it least. FlashDNS runs with its default and optional features enabled
+//! (cookies, counters, rate limiting, forwarding).
 //!
-//! All three have the zones as copies: NSD and Knot as zone files, FlashDNS as Knot's secondary. Edits are updates (RFC 2136) of the
-//! zone that is asked at Knot, running VMs that move at FlashDNS, and none at NSD, which takes none.
+//! All three serve copies of the zones: NSD and Knot from zone files, and FlashDNS as a secondary of Knot.
+//! Concurrent edits are RFC 2136 updates of the queried zone for Knot, and address changes of running VMs for
+//! FlashDNS. NSD does not accept edits.
 
 mod load;
 mod primary;
@@ -37,15 +40,16 @@ use super::{
 use load::{Editor, Latency, Load, Rate};
 use servers::{Place, Product, Server};
 
-/// Records of the zones.
+/// Default zone sizes, in records.
 const SIZES: [usize; 3] = [1_000, 100_000, 1_000_000];
-/// Of the zones, the largest up to this size is asked while it is edited.
+/// The largest zone with at most this many records is also measured during edits.
 const EDITED: usize = 100_000;
-/// Time for what a server still does when it serves already: FlashDNS then looks what the store has.
+/// Time for background work to finish after a server starts answering. FlashDNS uses it to sync with
+/// Chainfire.
 const SETTLE: Duration = Duration::from_secs(3);
-/// The core of everything but the servers.
+/// The core that runs everything except the server under test.
 const OTHER_CORE: usize = 1;
-/// What has to be installed, with its Debian package.
+/// Required programs, each with its Debian package.
 const PROGRAMS: [(&str, &str); 5] = [
     ("/usr/bin/dnsperf", "dnsperf"),
     ("/usr/bin/nsupdate", "bind9-dnsutils"),
@@ -54,14 +58,14 @@ const PROGRAMS: [(&str, &str); 5] = [
     ("/usr/sbin/knotd", "knot"),
 ];
 
-/// Which zone is asked, for what, and whether it is edited meanwhile.
+/// The parameters of one measurement: the zone size, the kind of query, and whether edits run concurrently.
 type Cell = (usize, Load, bool);
 
 #[derive(Default)]
 struct Figures {
     rates: BTreeMap<(Cell, Product), Vec<Rate>>,
     latencies: BTreeMap<(Cell, Product), Vec<Latency>>,
-    /// Processor seconds for the start, and MiB of memory then.
+    /// For each round, the CPU seconds that startup took and the memory in MiB afterwards.
     starts: BTreeMap<Product, Vec<(f64, f64)>>,
     load_averages: Vec<f64>,
 }
@@ -76,7 +80,8 @@ fn check_programs() -> Result<()> {
     Ok(())
 }
 
-/// Checks that the programs are installed, and leaves the first core to the servers.
+/// Checks that the required programs are installed, and pins this thread to `OTHER_CORE` to leave the first
+/// core to the servers.
 fn prepare() -> Result<()> {
     check_programs()?;
     let mut own = CpuSet::new();
@@ -85,7 +90,7 @@ fn prepare() -> Result<()> {
     Ok(())
 }
 
-/// The summary's rows: FlashDNS beside Knot.
+/// Adds the rows that compare FlashDNS with Knot to the summary table.
 pub(super) fn summarize(
     table: &mut Table,
     programs: &Programs,
@@ -121,7 +126,7 @@ pub(super) fn summarize(
 pub(super) fn run(args: &BenchArgs) -> Result<()> {
     check_programs()?;
     let programs = super::programs(args)?;
-    // The thread takes its namespaces with it.
+    // This benchmark enters new namespaces, so it runs on its own thread to keep the main thread out of them.
     let ended = std::thread::scope(|scope| scope.spawn(|| primary::run(args, &programs)).join());
     ended.map_err(|_| anyhow::anyhow!("the benchmark of primary zones panicked"))??;
     if args.primary_only {
@@ -158,7 +163,8 @@ pub(super) fn run(args: &BenchArgs) -> Result<()> {
                 for load in Load::ALL {
                     let mut measure = |is_edited: bool| -> Result<()> {
                         let questions = place.questions(*size, load);
-                        // It ends with the cell, and with it the edits that the server has not come to.
+                        // The editor is dropped after each case, which discards the edits that the server has
+                        // not processed yet.
                         let mut editor =
                             Editor::new(&server, &place, &runtime, edited.filter(|_| is_edited))?;
                         let (rate, latency) =
@@ -227,7 +233,7 @@ fn print(figures: &Figures, args: &BenchArgs) {
         let ratio = rate(Product::FlashDns).zip(rate(Product::Knot));
         println!(
             "{line} {:.2} |",
-            ratio.map_or(f64::NAN, |(ours, theirs)| ours / theirs)
+            ratio.map_or(f64::NAN, |(flashdns, knot)| flashdns / knot)
         );
     }
     println!();

@@ -1,4 +1,5 @@
-//! Primary zones on `hearth up --only dns` beside Knot: unsigned and signed queries, and dynamic updates.
+//! Compares primary zones on `hearth up --only dns` with Knot: unsigned and signed queries, and dynamic
+//! updates.
 //!
 //! For queries, the server has the first core and `dnsperf` the second. Updates use both, since FlashDNS's also pass through
 //! Chainfire and Aegis's audit log. Both servers check TSIG, sign with ECDSA P-256, and sync an update before they respond.
@@ -35,9 +36,10 @@ const SIGNED: &str = "signed.example";
 enum Load {
     Udp,
     Tcp,
-    /// Missing names all over the zone, proved with the NSEC chain.
+    /// Queries for missing names spread over the zone, denied with the NSEC chain.
     Denials,
-    /// The same with FlashDNS's default, which signs each denial. Knot keeps its chain.
+    /// The same queries with FlashDNS's default, compact denial, which signs each response. Knot still uses
+    /// its chain.
     CompactDenials,
     Updates,
 }
@@ -113,7 +115,7 @@ fn start_flashdns(platform: &Platform, folder: &Path) -> Result<()> {
         .map(drop)
 }
 
-/// Waits until a server has finished what it does in the background.
+/// Waits until a server has finished its background work.
 fn wait_until_idle(pid: u32) -> Result<()> {
     wait::until("the server is idle", 300, || {
         let before = cpu_of(pid)?;
@@ -122,7 +124,7 @@ fn wait_until_idle(pid: u32) -> Result<()> {
     })
 }
 
-/// dnsperf's input. Each update changes the address of one name.
+/// Generates dnsperf's input. Each update changes the address of one name.
 fn input(zone: &str, load: Load, round: usize) -> String {
     let line = |n: usize| {
         let host = scattered(n, NAMES);
@@ -173,7 +175,7 @@ fn measure((port, pid): (u16, u32), (zone, load): (&str, Load), input: &Path, se
     Ok(completed(&report, if is_missing { "NXDOMAIN" } else { "NOERROR" })? / time.as_secs_f64())
 }
 
-/// Bytes of the IXFR after one new name.
+/// Adds one name to the signed zone, and returns the size of the resulting IXFR.
 fn ixfr_bytes(port: u16) -> Result<f64> {
     let soa = dig(port, &format!("+short {SIGNED} SOA")).ok()?.stdout;
     let serial = soa.split(' ').nth(2).context("no SOA")?;

@@ -1,4 +1,4 @@
-//! NSD, Knot and FlashDNS with the same zones, each on one core.
+//! Starts NSD, Knot and FlashDNS with the same zones, each pinned to one core.
 
 use std::{
     collections::BTreeMap,
@@ -22,12 +22,12 @@ use tokio::runtime::Runtime;
 use super::load::Load;
 use crate::bench::cluster::{Cluster, Programs, cpu_of, mib_of};
 
-/// The core that a server has to itself.
+/// The core reserved for the server under test.
 const CORE: &str = "0";
-/// Longest wait for a server to serve, or to end.
+/// Maximum time for a server to start serving or to shut down.
 const PATIENCE: Duration = Duration::from_secs(120);
 const SOA: u8 = 6;
-/// Questions in a file, which is asked over and over.
+/// Number of queries in a query file. `dnsperf` loops over the file.
 const QUESTIONS: usize = 100_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,7 +45,7 @@ impl Product {
     }
 }
 
-/// What the Debian packages are called that are compared with.
+/// Returns the versions of the Debian packages used in the comparison.
 pub(super) fn versions() -> String {
     let out = Command::new("dpkg-query")
         .args(["-W", "-f", "${Package} ${Version}, ", "nsd", "knot", "dnsperf"])
@@ -54,7 +54,7 @@ pub(super) fn versions() -> String {
     String::from_utf8_lossy(&text).trim_end_matches(", ").to_owned()
 }
 
-/// Where everything lies: files, zones, ports.
+/// The files, zones and ports that the servers of one benchmark share.
 pub(super) struct Place {
     folder: PathBuf,
     hearthd: PathBuf,
@@ -63,18 +63,18 @@ pub(super) struct Place {
     ports: BTreeMap<Product, u16>,
 }
 
-/// A zone by its number of records, the SOA not counted.
+/// Returns the name of the zone that has `records` records, not counting the SOA.
 pub(super) fn zone(records: usize) -> String {
     format!("z{records}.example.")
 }
 
-/// Not random, and without an order that a cache would like.
+/// Maps `n` to an index below `count` in a deterministic but cache-unfriendly order.
 pub(super) fn scattered(n: usize, among: usize) -> usize {
     n.wrapping_mul(7_919_317) % among
 }
 
 impl Place {
-    /// Writes zones and questions.
+    /// Writes the zone files and query files.
     pub(super) fn new(store: &Cluster, programs: &Programs, sizes: &[usize]) -> Result<Self> {
         let folder = store.folder().canonicalize()?;
         fs::create_dir_all(folder.join("knot"))?;
@@ -111,13 +111,13 @@ impl Place {
         Ok(place)
     }
 
-    /// The file of questions about a zone.
+    /// Returns the path of the query file for a zone and a kind of query.
     pub(super) fn questions(&self, records: usize, load: Load) -> PathBuf {
         let kind = if load == Load::Missing { "missing" } else { "found" };
         self.folder.join(format!("{}{kind}", zone(records)))
     }
 
-    /// The store, as its administrator sees it.
+    /// Returns a Chainfire client that authenticates as the operator.
     pub(super) fn store(&self) -> Result<Client> {
         let file = |name: &str| self.folder.join(name);
         let identity = Identity::load(&TlsConfig {
@@ -166,7 +166,7 @@ impl Place {
         config
     }
 
-    /// With everything on that can be on; the rate limit is one that is never reached.
+    /// Returns a configuration with all features enabled. The rate limit is too high to be reached.
     fn flashdns(&self) -> Result<String> {
         let folder = self.folder.display();
         let api = test_env::keep_port()?;
@@ -184,7 +184,7 @@ impl Place {
     }
 }
 
-/// A server that runs; gone when dropped.
+/// A running name server, which is stopped on drop.
 pub(super) struct Server {
     pub(super) product: Product,
     pub(super) port: u16,
@@ -193,7 +193,7 @@ pub(super) struct Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // NSD's other processes end with the first, if that is told.
+        // Try SIGTERM first, so that NSD's main process also stops its children.
         if self.end(Duration::from_secs(20)).is_err() {
             let _ = self.child.kill();
             let _ = self.child.wait();
@@ -231,12 +231,12 @@ impl Server {
         })
     }
 
-    /// Waits until it answers for all zones.
+    /// Waits until the server answers for all zones.
     pub(super) fn serves(&self, place: &Place) -> Result<()> {
         self.answers(place, &place.zones, SOA)
     }
 
-    /// Waits until it has a record of a type at each of these names.
+    /// Waits until the server returns a record of type `rtype` for each of `names`.
     pub(super) fn answers(&self, place: &Place, names: &[String], rtype: u8) -> Result<()> {
         let socket = UdpSocket::bind("127.0.0.1:0")?;
         socket.connect(("127.0.0.1", self.port))?;
@@ -257,7 +257,7 @@ impl Server {
         Ok(())
     }
 
-    /// Asks it to end, and waits.
+    /// Sends SIGTERM and waits for the server to exit.
     fn end(&mut self, patience: Duration) -> Result<()> {
         if self.child.try_wait()?.is_some() {
             return Ok(());
@@ -271,7 +271,7 @@ impl Server {
         Ok(())
     }
 
-    /// The process and those that it started, and they.
+    /// Returns the PIDs of the server process and all its descendants.
     fn processes(&self) -> Vec<u32> {
         let mut all = vec![self.child.id()];
         let mut at = 0;
@@ -287,12 +287,12 @@ impl Server {
         all
     }
 
-    /// Processor time used so far.
+    /// Returns the CPU time that the server's processes have used so far.
     pub(super) fn cpu(&self) -> Result<Duration> {
         self.processes().into_iter().map(cpu_of).sum()
     }
 
-    /// What its first process has cost so far, in words.
+    /// Formats the CPU time used so far and the peak memory of the main process.
     pub(super) fn cost(&self) -> Result<String> {
         let peak_mib = mib_of(self.child.id(), "status", "VmHWM:")?;
         Ok(format!(
@@ -301,14 +301,14 @@ impl Server {
         ))
     }
 
-    /// Memory now, in MiB; what processes share is counted once.
+    /// Returns the current memory usage as PSS, which counts shared pages once.
     pub(super) fn memory_mib(&self) -> Result<f64> {
         let of = |process| mib_of(process, "smaps_rollup", "Pss:");
         self.processes().into_iter().map(of).sum()
     }
 }
 
-/// Whether a server answers with one record.
+/// Whether the server answers the query with NOERROR and exactly one record.
 fn has(socket: &UdpSocket, name: &str, rtype: u8) -> bool {
     let mut query = vec![0, 1, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     for label in name.split('.') {
@@ -321,13 +321,15 @@ fn has(socket: &UdpSocket, name: &str, rtype: u8) -> bool {
     asked.is_ok() && reply.get(3).is_some_and(|flags| flags & 0xf == 0) && reply.get(7) == Some(&1)
 }
 
-/// Has FlashDNS copy the zones from Knot; from then on it begins with its own files, as the others do.
+/// Makes FlashDNS transfer the zones from Knot, so that it later starts from local files as the other servers
+/// do.
 pub(super) fn copy_zones(place: &Place, runtime: &Runtime) -> Result<()> {
     let primary = Server::start(Product::Knot, place)?;
     primary.serves(place)?;
     let store = place.store()?;
     for zone in &place.zones {
-        // As `hearth dns zone create ZONE --primaries ...` leaves it, which would take a sign-in.
+        // Write what `hearth dns zone create ZONE --primaries ...` would store, because that command requires
+        // a login.
         let key = format!("/flashdns/v1/secondary/{zone}");
         let value = format!(
             r#"{{"version":1,"primaries":["127.0.0.1:{}"],"key":null}}"#,
@@ -338,6 +340,6 @@ pub(super) fn copy_zones(place: &Place, runtime: &Runtime) -> Result<()> {
     let mut copy = Server::start(Product::FlashDns, place)?;
     copy.serves(place)?;
     eprintln!("FlashDNS, first transfer of all zones: {}", copy.cost()?);
-    // It writes what it has when it ends.
+    // FlashDNS saves its zones to disk on a graceful shutdown.
     copy.end(PATIENCE)
 }

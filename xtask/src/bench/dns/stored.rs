@@ -1,4 +1,4 @@
-//! What it costs FlashDNS to start with many records of the cluster's own.
+//! Measures FlashDNS's startup cost when many records are stored in Chainfire.
 
 use anyhow::Result;
 use chainfire_client::{Op, Txn};
@@ -10,7 +10,7 @@ use crate::bench::{
     cluster::{Cluster, Programs},
 };
 
-/// As many as the API lets into one zone.
+/// The API's limit on names per zone.
 const NAMES_PER_PROJECT: usize = 10_000;
 const NAMES_PER_TXN: usize = 125;
 const A: u8 = 1;
@@ -23,13 +23,14 @@ fn name(n: usize) -> String {
     format!("h{n}.{}", zone(n))
 }
 
-/// As the API stores it, which would take a sign-in.
+/// Returns a put of name `n` in the format that the API stores. Using the API itself would require a login.
 fn put(n: usize) -> Op {
     let value = format!(r#"{{"version":1,"sets":[{{"type":1,"ttl_s":300,"data":["0a{n:06x}"]}}]}}"#);
     Op::put(format!("/flashdns/v1/zones/{}/names/{}", zone(n), name(n)), value)
 }
 
-/// Starts a server on a store with so many names, and then again with what it has on its disk.
+/// Starts FlashDNS with `names` names in Chainfire, and then restarts it with the state that it saved to
+/// disk.
 pub(super) fn run(programs: &Programs, runtime: &Runtime, names: usize) -> Result<()> {
     let cluster = Cluster::start(bench::Product::Chainfire, 1, programs)?;
     runtime.block_on(cluster.connect())?;
@@ -40,7 +41,7 @@ pub(super) fn run(programs: &Programs, runtime: &Runtime, names: usize) -> Resul
         let puts = (first..names.min(first + NAMES_PER_TXN)).map(put);
         revision = runtime.block_on(store.txn(Txn::new().then(puts)))?.revision;
     }
-    // They are older than the hour that the store remembers.
+    // Simulate records that are older than the one hour of history that Chainfire retains.
     runtime.block_on(store.compact(revision))?;
     let report = |server: &Server, n, when: &str| -> Result<()> {
         server.answers(&place, &[name(n)], A)?;

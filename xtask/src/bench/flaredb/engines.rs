@@ -1,5 +1,6 @@
-//! FlareDB's engine beside RocksDB, each alone in one thread: the loads of RocksDB's own `db_bench`, which measures that side. The same
-//! sizes of keys, values, cache and memory table; a log that is not synced; values that cannot be compressed.
+//! Compares FlareDB's storage engine with RocksDB, each single-threaded, on the workloads of `db_bench`.
+//! RocksDB is measured with `db_bench` itself. Both use the same key, value, cache and memtable sizes, an
+//! unsynced write-ahead log, and incompressible values.
 
 use std::ops::Bound;
 use std::path::Path;
@@ -16,13 +17,13 @@ use super::ycsb::VALUE_BYTES;
 
 const DB_BENCH: &str = "/usr/bin/db_bench";
 const LOADS: [&str; 3] = ["fillrandom", "readrandom", "seekrandom"];
-/// Keys to choose from, and writes.
+/// Size of the key space, which is also the number of writes.
 const KEYS: u32 = 200_000;
 const READS: u32 = 50_000;
-/// Pairs that are read behind each seek.
+/// Number of pairs read after each seek.
 const NEXTS: usize = 10;
 
-/// Operations a second of each load.
+/// Operations per second for each entry of `LOADS`.
 type Rates = Vec<f64>;
 
 pub(super) fn run(dir: &Path, rounds: usize) -> Result<()> {
@@ -64,7 +65,7 @@ fn rocksdb(dir: &Path) -> Result<Rates> {
         String::from_utf8_lossy(&out.stderr)
     );
     let said = String::from_utf8_lossy(&out.stdout);
-    // `fillrandom   :       5.123 micros/op 195198 ops/sec ...`
+    // A result line looks like `fillrandom   :       5.123 micros/op 195198 ops/sec ...`.
     let rate = |load: &&str| {
         said.lines()
             .find(|line| line.starts_with(load))?

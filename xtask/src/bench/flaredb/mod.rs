@@ -1,9 +1,11 @@
-//! `cargo xtask-release bench flaredb`: YCSB's core workloads A, B, C, E and F against FlareDB with one store and with three,
-//! three-member etcd, PostgreSQL, and FlareDB's engine alone, in turn, on this machine; then that engine beside RocksDB.
+//! `cargo xtask-release bench flaredb`: runs YCSB's core workloads A, B, C, E and F on this host against
+//! FlareDB with one and with three stores, three-member etcd, PostgreSQL, and FlareDB's storage engine alone.
+//! It then compares that engine with RocksDB.
 //!
-//! 1000-byte values, keys chosen by YCSB's scrambled Zipfian distribution. FlareDB's figures hold its placement driver and a
-//! member of Chainfire beside the stores; clients speak plain text to all of them. PostgreSQL has a client of its own, pgbench,
-//! written in C, which takes less of the shared cores than ours. The engine runs inside the client and syncs nothing.
+//! Values are 1000 bytes, and keys follow YCSB's scrambled Zipfian distribution. FlareDB's resource usage
+//! includes its placement driver and one Chainfire member. All client connections are plaintext. PostgreSQL
+//! is driven by its own client, pgbench, which is written in C and uses less of the shared cores than this
+//! client. The engine runs in the client's process and never syncs.
 
 mod engines;
 mod postgres;
@@ -23,10 +25,10 @@ use postgres::Postgres;
 use servers::Stores;
 use ycsb::{Database, Workload};
 
-/// Clients at once, unless told otherwise.
+/// Default number of concurrent clients.
 const CLIENTS: usize = 64;
 
-/// Who is measured.
+/// A system under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Peer {
     Etcd,
@@ -97,7 +99,7 @@ pub(super) fn run(args: &BenchArgs, programs: &Programs) -> Result<()> {
     engines::run(&programs.dir, args.rounds())
 }
 
-/// The summary's rows: three stores beside three members of etcd.
+/// Adds the rows that compare three FlareDB stores with three etcd members to the summary table.
 pub(super) fn summarize(
     table: &mut Table,
     programs: &Programs,
@@ -128,7 +130,7 @@ pub(super) fn summarize(
     })
 }
 
-/// The processes behind a database; they end with it.
+/// The server processes of a database, which are stopped on drop.
 enum Servers {
     Etcd(Cluster),
     FlareDb(Stores),

@@ -1,5 +1,5 @@
-//! PostgreSQL with its own settings, under the same workloads by pgbench: prepared statements over TCP, each operation
-//! committed by itself.
+//! Runs the YCSB workloads against PostgreSQL with its default settings. The client is pgbench, which uses
+//! prepared statements over TCP and commits each operation separately.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,11 +14,11 @@ use super::super::loads::{SETTLE, figure};
 use super::ycsb::{Kind, MAX_SCAN, RECORDS, VALUE_BYTES, Workload};
 use super::{Figure, load_average};
 
-/// Whom it runs as: it refuses root.
+/// The user that runs the server, because PostgreSQL refuses to run as root.
 const USER: &str = "postgres";
 const START_PATIENCE: Duration = Duration::from_secs(60);
 
-/// A running server with its data; all gone when dropped.
+/// A running PostgreSQL server. Dropping it stops the server and deletes its data.
 pub(super) struct Postgres {
     server: Child,
     programs: PathBuf,
@@ -28,7 +28,7 @@ pub(super) struct Postgres {
 
 impl Drop for Postgres {
     fn drop(&mut self) {
-        // SIGQUIT: it ends its own processes, and writes nothing more.
+        // SIGQUIT is an immediate shutdown: the server stops its child processes and writes nothing more.
         if let Ok(pid) = i32::try_from(self.server.id()) {
             let _ =
                 nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::Signal::SIGQUIT);
@@ -59,7 +59,8 @@ fn done(command: &mut Command) -> Result<()> {
 }
 
 impl Postgres {
-    /// `None`: there is none in that folder.
+    /// Starts a server and loads the records. Returns `None` if the directory does not contain PostgreSQL's
+    /// programs.
     pub(super) fn start(folder: &Path, programs: &Programs) -> Result<Option<Postgres>> {
         if !folder.join("initdb").exists() {
             return Ok(None);
@@ -143,9 +144,9 @@ impl Postgres {
         )
     }
 
-    /// A script of pgbench for each kind of operation.
+    /// Writes the pgbench script for one kind of operation, and returns its path.
     fn script(&self, kind: Kind) -> Result<PathBuf> {
-        // pgbench's distribution begins at 1.001; YCSB's is 0.99.
+        // pgbench's Zipfian parameter must be at least 1.001, whereas YCSB uses 0.99.
         let chosen = format!(
             "\\set rank random_zipfian(1, {RECORDS}, 1.001) - 1\n\\set k permute(:rank, {RECORDS})\n"
         );
@@ -192,7 +193,8 @@ impl Postgres {
             .stdout(Stdio::null())
             .stderr(Stdio::inherit())
             .spawn()?;
-        // Its processes for clients are there in the middle only.
+        // Sample memory halfway through, because the backend processes exist only while the clients are
+        // connected.
         std::thread::sleep(length / 2);
         let memory_mib = self.usage()?.memory_mib;
         let status = running.wait()?;
@@ -204,7 +206,8 @@ impl Postgres {
         };
         let mut micros = Vec::new();
         for log in fs::read_dir(logs.path())? {
-            // client, number, microseconds, ...
+            // Each log line starts with the client ID, the transaction number and the latency in
+            // microseconds.
             let text = fs::read_to_string(log?.path())?;
             let took = text
                 .lines()
@@ -214,14 +217,15 @@ impl Postgres {
         figure(micros, elapsed, used, load_average)
     }
 
-    /// The server and its children; of what they share in memory each has its part.
+    /// Returns the resource usage of the server and its children. Memory is PSS, so shared pages are counted
+    /// once.
     fn usage(&self) -> Result<Usage> {
         let own = self.server.id();
         let children = fs::read_to_string(format!("/proc/{own}/task/{own}/children"))?;
         let children = children.split_whitespace().filter_map(|pid| pid.parse().ok());
         let mut sum = Usage::default();
         for pid in std::iter::once(own).chain(children) {
-            // Some end meanwhile, and count with the server from then on.
+            // A child may have exited by now. Its CPU time is then counted as part of the server's.
             let Ok(used) = usage(&[pid]) else { continue };
             sum.cpu += used.cpu;
             let memory = fs::read_to_string(format!("/proc/{pid}/smaps_rollup")).unwrap_or_default();

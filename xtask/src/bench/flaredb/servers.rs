@@ -1,4 +1,4 @@
-//! FlareDB's processes: a member of Chainfire, a placement driver, stores.
+//! Starts FlareDB's processes: one Chainfire member, a placement driver, and the stores.
 
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -11,12 +11,13 @@ use tempfile::TempDir;
 use super::super::cluster::{Programs, free_ports, write_certificate};
 use super::ycsb::Database;
 
-/// Clients with connections of their own, as many as etcd's load has.
+/// Number of clients, each with its own connections. It equals the number of connections in the etcd
+/// benchmark.
 const CONNECTIONS: usize = 10;
-/// Longest wait for the database to serve.
+/// Maximum time for the database to start serving.
 const START_PATIENCE: Duration = Duration::from_secs(60);
 
-/// Running servers with their data; all gone when dropped.
+/// A running FlareDB cluster. Dropping it kills the processes and deletes their data.
 #[derive(Debug)]
 pub(super) struct Stores {
     children: Vec<Child>,
@@ -112,7 +113,7 @@ impl Stores {
         self.children.iter().map(Child::id).collect()
     }
 
-    /// Clients of the keyspace DEFAULT, when it serves.
+    /// Waits until the `DEFAULT` keyspace is served, and returns clients for it.
     pub(super) async fn open(&self) -> Result<Database> {
         let end = Instant::now() + START_PATIENCE;
         let mut clients = Vec::new();

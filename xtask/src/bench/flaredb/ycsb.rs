@@ -18,18 +18,17 @@ use super::super::cluster::{Usage, usage};
 use super::super::loads::{SETTLE, figure, micros_since};
 use super::{Figure, Servers, load_average};
 
-/// Records at the beginning.
+/// Number of records that are loaded before a workload starts.
 pub(super) const RECORDS: u64 = 50_000;
-/// Size of each.
 pub(super) const VALUE_BYTES: usize = 1_000;
-/// Longest scan; lengths are uniform.
+/// Maximum scan length. Lengths are uniformly distributed.
 pub(super) const MAX_SCAN: u64 = 100;
-/// Skew of the popular records.
+/// Skew parameter of the Zipfian distribution.
 const THETA: f64 = 0.99;
-/// Clients that fill.
+/// Number of concurrent clients that load the records.
 const FILLERS: u64 = 64;
 
-/// What the clients do.
+/// A YCSB workload. `mix` lists its operations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Workload {
     A,
@@ -37,7 +36,7 @@ pub(super) enum Workload {
     C,
     E,
     F,
-    /// Nothing but updates; not one of YCSB's.
+    /// Updates only. This is not one of YCSB's workloads.
     Writes,
 }
 
@@ -47,7 +46,7 @@ pub(super) enum Kind {
     Update,
     Scan,
     Insert,
-    /// One operation: a read, then an update of the same record.
+    /// A read followed by an update of the same record, timed as one operation.
     ReadModifyWrite,
 }
 
@@ -61,7 +60,7 @@ impl Workload {
         Workload::Writes,
     ];
 
-    /// What is done how often, in percent.
+    /// Returns each kind of operation with its share in percent.
     pub(super) const fn mix(self) -> &'static [(Kind, u8)] {
         match self {
             Workload::A => &[(Kind::Read, 50), (Kind::Update, 50)],
@@ -85,7 +84,8 @@ impl Workload {
     }
 }
 
-/// Popular records, spread over all (Gray et al., "Quickly Generating Billion-Record Synthetic Databases", 1994).
+/// A scrambled Zipfian generator: a few records are popular, and they are spread over the key space (Gray et
+/// al., "Quickly Generating Billion-Record Synthetic Databases", 1994).
 #[derive(Clone, Copy, Debug)]
 struct Zipfian {
     zeta: f64,
@@ -118,7 +118,7 @@ impl Zipfian {
     }
 }
 
-/// FNV-1a of a number, as YCSB has it.
+/// Returns the FNV-1a hash of a number, as YCSB computes it.
 fn scrambled(n: u64) -> u64 {
     n.to_le_bytes()
         .into_iter()
@@ -138,20 +138,20 @@ fn value() -> Vec<u8> {
         .collect()
 }
 
-/// Where the operations go.
+/// The database that receives the operations.
 pub(super) enum Database {
     Etcd(Vec<Channel>),
-    /// Clients with connections of their own.
+    /// Each client has its own connections.
     FlareDb(Vec<Raw>),
     Engine {
         engine: Engine,
         keyspace: Keyspace,
-        /// It goes with the engine.
+        /// Keeps the data directory for as long as the engine exists.
         _dir: TempDir,
     },
 }
 
-/// One client's way there.
+/// One client's handle to a `Database`.
 enum Client {
     Etcd(Box<KvClient<Channel>>),
     FlareDb(Raw),
@@ -159,7 +159,7 @@ enum Client {
 }
 
 impl Database {
-    /// With a store's settings.
+    /// Opens the engine with the settings that a store uses.
     pub(super) fn engine(dir: &Path) -> Result<Database> {
         let dir = tempfile::Builder::new().prefix("bench-").tempdir_in(dir)?;
         let engine = Engine::open(&dir.path().join("engine"), &EngineConfig::default())?;
@@ -266,7 +266,7 @@ pub(super) async fn fill(database: &Database) -> Result<()> {
     Ok(())
 }
 
-/// Runs one workload; an error of any operation fails the benchmark.
+/// Runs one workload. Any failed operation fails the benchmark.
 pub(super) async fn measure(
     database: &Database,
     servers: Option<&Servers>,
@@ -276,7 +276,7 @@ pub(super) async fn measure(
 ) -> Result<Figure> {
     tokio::time::sleep(SETTLE).await;
     let load_average = load_average();
-    // The engine has no process of its own: the client counts with it.
+    // The engine runs in this process, so its usage includes the client's.
     let pids = servers.map_or_else(|| vec![std::process::id()], Servers::pids);
     let before = usage(&pids)?;
     let zipfian = Zipfian::new();
@@ -286,7 +286,7 @@ pub(super) async fn measure(
     for number in 0..clients {
         let client = database.client(number)?;
         let value = value.clone();
-        // A task each, so that the load itself uses all cores.
+        // Each client is a separate task, so that the load generator can use every core.
         tasks.spawn(one_client(
             client,
             number,
@@ -309,7 +309,7 @@ pub(super) async fn measure(
     figure(micros, elapsed, used, load_average)
 }
 
-/// Records that were inserted, over all clients.
+/// Number of the next record to insert, shared by all clients.
 static INSERTED: AtomicU64 = AtomicU64::new(RECORDS);
 
 async fn one_client(
@@ -341,7 +341,7 @@ async fn one_client(
         }
         micros.push(micros_since(sent));
         if matches!(client, Client::Engine(..)) {
-            // It never waits: let the other clients have their turn.
+            // Engine calls never await, so yield to let the other clients run.
             tokio::task::yield_now().await;
         }
     }
@@ -362,7 +362,7 @@ mod tests {
         }
         let mut by_count: Vec<u32> = counts.values().copied().collect();
         by_count.sort_unstable_by(|a, b| b.cmp(a));
-        // The first of a Zipfian distribution over 50 000 with 0.99 has about 1 of 11.7.
+        // With 50 000 records and a skew of 0.99, the most popular record gets about 1 in 11.7 requests.
         assert!((7_500..9_500).contains(&by_count[0]), "{}", by_count[0]);
         assert!(by_count.len() > 10_000, "{}", by_count.len());
         let updates = (0..10_000)

@@ -1,4 +1,5 @@
-//! A simulated agent: it speaks the real protocol over mutual TLS, and reports every assigned VM as started at once.
+//! A simulated agent. It speaks the real protocol over mutual TLS, and immediately reports every assigned VM
+//! as running.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -12,7 +13,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 
-/// What all agents have done.
+/// Counters shared by all simulated agents.
 #[derive(Debug, Default)]
 pub(super) struct Progress {
     pub(super) connected: AtomicUsize,

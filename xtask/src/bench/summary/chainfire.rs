@@ -1,4 +1,5 @@
-//! Chainfire beside etcd under etcd's `benchmark`: 100 clients on 10 connections, values of 256 bytes.
+//! Compares Chainfire with etcd using etcd's `benchmark` tool, with 100 clients on 10 connections and
+//! 256-byte values.
 
 use std::path::Path;
 use std::process::Command;
@@ -15,20 +16,19 @@ use super::table::{Sample, Table};
 use crate::bench::Product;
 use crate::bench::cluster::{Cluster, Programs};
 
-/// Keys in the store before the loads begin.
+/// Number of keys written before the workloads start.
 const KEYS: usize = 20_000;
 const PREFIX: &str = "key/";
 const PAGE: i64 = 500;
 const WATCHERS: usize = 1000;
 
-/// A command of `benchmark`.
+/// One invocation of `benchmark`.
 struct Load {
     name: &'static str,
-    /// Ends with the option that takes the number of requests.
+    /// The arguments, ending with the option that takes the number of requests.
     arguments: &'static str,
-    /// Requests of the first, short run, from which the rate is estimated.
+    /// Number of requests in the short first run, from which the rate is estimated.
     first: usize,
-    /// Operations that one request causes.
     operations: usize,
 }
 
@@ -112,7 +112,8 @@ pub(super) fn measure(
                     runtime.block_on(list(&cluster, channel, keys, length))?,
                 );
             }
-            // Before the writes, of which the faster server would have to keep more.
+            // Measure memory before the writes, because the faster server would complete more of them and so
+            // hold more data.
             add("memory, MiB", Sample::cost(cluster.usage()?.memory_mib));
             for load in WATCHES.iter().filter(|_| (members, keys) == (1, KEYS)) {
                 add(load.name, run(load)?);
@@ -134,12 +135,14 @@ async fn fill(channel: Channel, keys: usize) -> Result<()> {
     Ok(())
 }
 
-/// Operations for each CPU-second of the servers. The tool counts requests, not time, so it is run until the time is over.
+/// Measures operations per CPU-second of the servers. `benchmark` takes a request count rather than a
+/// duration, so it is run repeatedly until the time is up.
 fn run(benchmark: &Path, cluster: &Cluster, load: &Load, length: Duration) -> Result<Sample> {
     let started = Instant::now();
     let before = cluster.usage()?.cpu;
     let mut done = 0;
     let mut next = load.first;
+    // The request count and p99 latency of the largest run, whose latency is the one reported.
     let mut largest = (0, 0.0);
     loop {
         let output = Command::new(benchmark)
@@ -181,7 +184,8 @@ fn run(benchmark: &Path, cluster: &Cluster, load: &Load, length: Duration) -> Re
     ))
 }
 
-/// From the last line such as `  99% in 0.0238 secs.`; the watch command reports its puts first.
+/// Parses the last line of the form `  99% in 0.0238 secs.`. The last is used because the watch command
+/// reports its puts first.
 fn p99_ms(report: &str) -> Option<f64> {
     let rest = report
         .lines()
@@ -190,7 +194,8 @@ fn p99_ms(report: &str) -> Option<f64> {
     Some(rest.split(' ').next()?.parse::<f64>().ok()? * 1000.0)
 }
 
-/// Keys for each CPU-second, listed as Kubernetes does: in pages, at a revision that has been overtaken.
+/// Measures keys listed per CPU-second. It lists as Kubernetes does: in pages, at a revision that is no
+/// longer the latest.
 async fn list(cluster: &Cluster, channel: Channel, keys: usize, length: Duration) -> Result<Sample> {
     let mut kv = KvClient::new(channel);
     let write = kv

@@ -1,4 +1,5 @@
-//! A one-node cloud as `hearth up` starts it, in namespaces of its own: idle, then creating VMs on 1000 simulated agents.
+//! Measures a one-node cloud started by `hearth up` in its own namespaces: first idle, and then while it
+//! creates VMs on 1000 simulated agents.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -21,13 +22,12 @@ use super::table::{Sample, Table};
 use crate::bench::cluster::{Programs, cpu_of, mib_of, write_certificate};
 
 const AGENTS: usize = 1000;
-/// Agents that connect at once.
+/// Number of agents that connect concurrently.
 const CONNECTING: usize = 50;
-/// VMs of one round.
 const VMS: usize = 2000;
 const AT_ONCE: usize = 100;
 const PROJECTS: usize = 40;
-/// Start-up work is over by then.
+/// Time for the services to finish their startup work.
 const SETTLE: Duration = Duration::from_secs(15);
 const PATIENCE: Duration = Duration::from_secs(120);
 const SERVER: &str = "127.0.0.1:8444";
@@ -59,7 +59,7 @@ pub(super) fn measure(table: &mut Table, programs: &Programs, rounds: usize, len
             platform.hearth(&format!("iam project create p{number}")).ok()?;
             projects.push(format!("p{number}").parse()?);
         }
-        // The rounds in one project exceed the default quota.
+        // The single-project rounds would exceed the default quota.
         let unlimited = "quota set --project p0 --vms none --cpus none";
         platform.hearth(unlimited).ok()?;
         tokio::runtime::Runtime::new()?.block_on(creations(table, platform, &projects, rounds))
@@ -74,7 +74,7 @@ fn cpu(platform: &Platform) -> Result<Duration> {
     pids(platform).map(cpu_of).sum()
 }
 
-/// The processes share one program, which is counted once.
+/// Returns the total PSS, so that the executable that the processes share is counted once.
 fn memory_mib(platform: &Platform) -> Result<f64> {
     pids(platform)
         .map(|pid| mib_of(pid, "smaps_rollup", "Pss:"))
@@ -115,7 +115,7 @@ async fn creations(table: &mut Table, platform: &Platform, projects: &[Name], ro
     Ok(())
 }
 
-/// One round: VMs accepted and placed a second.
+/// Runs one round, and returns the number of VMs accepted and placed per second.
 async fn create(client: &PlasmaClient, projects: &[Name], first: usize) -> Result<Sample> {
     let started = Instant::now();
     let requests = futures::stream::iter(first..first + VMS).map(async |number| {
@@ -136,7 +136,7 @@ async fn create(client: &PlasmaClient, projects: &[Name], first: usize) -> Resul
     ))
 }
 
-/// Waits until the server has processed the agents' reports: every VM has its DNS name.
+/// Waits until every VM has its DNS name, which shows that the server has processed the agents' reports.
 async fn until_published(store: &Client, vms: usize) -> Result<()> {
     let prefix = plasmavmc_client::names::PREFIX;
     let count = chainfire_client::wire::etcdserverpb::RangeRequest {
@@ -164,7 +164,7 @@ struct Agents {
 }
 
 impl Agents {
-    /// Returns the client of the store that holds their session keys.
+    /// Connects all agents, and returns the Chainfire client that wrote their session keys.
     async fn connect(&mut self, platform: &Platform, authority: &Authority) -> Result<Client> {
         let folder = platform.sandbox().path();
         let identity = |name: &str, path: &str| {

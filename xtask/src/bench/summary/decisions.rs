@@ -1,4 +1,4 @@
-//! An authorization decision inside a service, which has all bindings in memory.
+//! Measures an authorization decision inside a service, which holds all bindings in memory.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -17,13 +17,14 @@ use crate::bench::cluster::mib_of;
 use crate::bench::table::median;
 
 const BINDINGS: usize = 10_000;
-/// Decisions of one round, and the users that they are about.
+/// Number of decisions in one round.
 const DECISIONS: usize = 200_000;
+/// Number of access tokens that the decisions cycle through.
 const ACTORS: usize = 2000;
 const ORGANISATIONS: usize = 10;
 const ISSUER: &str = "https://aegis.test";
 
-/// A policy with a user for every four bindings, and a project for every ten.
+/// A generated policy with one user per four bindings and one project per ten.
 #[derive(Clone, Copy)]
 struct Policy {
     bindings: usize,
@@ -46,7 +47,7 @@ impl Policy {
         ProjectId::from_uuid(id(2, n % (self.bindings / 10)))
     }
 
-    /// Nine in ten bindings are on projects, the others on organisations.
+    /// Builds the policy. Nine in ten bindings are on projects, and the rest are on organisations.
     fn snapshot(self) -> Result<Snapshot> {
         let mut snapshot = Snapshot::empty();
         let world = snapshot.world_mut();
@@ -114,7 +115,7 @@ pub(super) fn measure(table: &mut Table, rounds: usize) -> Result<()> {
         key: PublicKey::from_point("bench", pair.der_bytes())?,
     };
     let resident = || mib_of(std::process::id(), "status", "RssAnon:");
-    // Kept, so that the larger policy does not reuse the smaller one's memory.
+    // The authorizers stay alive, so that the larger policy cannot reuse the memory of the smaller one.
     let mut loaded = Vec::new();
     for (bindings, rounds) in [(BINDINGS, rounds), (BINDINGS * LARGE, 1)] {
         let policy = Policy { bindings };
@@ -142,7 +143,7 @@ pub(super) fn measure(table: &mut Table, rounds: usize) -> Result<()> {
     Ok(())
 }
 
-/// The median time of a decision in microseconds.
+/// Returns the median time of a decision in microseconds.
 fn decide(authorizer: &Authorizer, policy: Policy, key: &SigningKey) -> Result<f64> {
     let mut actors = Vec::new();
     for n in 0..ACTORS {
@@ -151,7 +152,7 @@ fn decide(authorizer: &Authorizer, policy: Policy, key: &SigningKey) -> Result<f
     let mut times = Vec::with_capacity(DECISIONS);
     let mut allowed = 0;
     for n in 0..DECISIONS {
-        // Every other one is about a project on which the user has a binding.
+        // Every second request targets a project on which the user has a binding.
         let binding = n % ACTORS * 13 % (policy.bindings / 4);
         let vm = ResourceRef::Child {
             project: policy.project(if n % 2 == 0 { binding * 7 } else { n }),

@@ -1,5 +1,6 @@
-//! `cargo xtask-release bench summary`: the first table of docs/benchmarks.md. Each service and its peer take turns
-//! under the peer's own load generator, where it has one.
+//! `cargo xtask-release bench summary`: produces the first table of docs/benchmarks.md. Each service and the
+//! product it is compared with (its peer) run in alternation, under the peer's own load generator if it has
+//! one.
 
 mod agent;
 mod chainfire;
@@ -15,10 +16,10 @@ use anyhow::{Context, Result, ensure};
 use super::{BenchArgs, dns, flaredb};
 use table::Table;
 
-/// The factor of the rows that show how time and memory grow. They are measured once.
+/// Data size multiplier for the rows that show how time and memory scale. Those rows are measured once.
 pub(super) const LARGE: usize = 10;
 
-/// Shorter rounds give FlareDB higher ratios.
+/// Default duration of a FlareDB round. Shorter rounds would inflate FlareDB's ratios.
 const FLAREDB_SECONDS: u64 = 10;
 
 /// A part of the table.
@@ -65,7 +66,8 @@ pub(super) fn run(args: &BenchArgs) -> Result<()> {
             Part::Aegis => decisions::measure(&mut table, rounds),
             Part::Cloud => cloud::measure(&mut table, &programs, rounds, length),
         };
-        // A part may pin its thread to a core, or move it into namespaces.
+        // Each part runs on its own thread, because it may pin the thread to a core or move it into new
+        // namespaces.
         let ended = std::thread::scope(|scope| scope.spawn(measure).join());
         ended
             .ok()

@@ -1,12 +1,12 @@
-//! The summary's rows, and their comparison with the documented ones.
+//! The summary table, and the regression check against the table in docs/benchmarks.md.
 
 use std::fmt;
 
 use crate::bench::table::median;
 
-/// A ratio below this part of the documented one is a regression.
+/// A ratio below this fraction of the documented ratio is a regression.
 const TOLERATED: f64 = 0.75;
-/// The position of the ratio among a row's cells.
+/// Index of the ratio among a row's cells.
 const RATIO_CELL: usize = 3;
 
 /// One round's result.
@@ -18,7 +18,7 @@ pub(in crate::bench) struct Sample {
 }
 
 impl Sample {
-    /// Work for each second or CPU-second.
+    /// A throughput, per second or per CPU-second. Higher is better.
     pub(in crate::bench) const fn rate(value: f64, p99_ms: Option<f64>) -> Self {
         Self {
             value,
@@ -27,7 +27,7 @@ impl Sample {
         }
     }
 
-    /// Time or memory.
+    /// A time or an amount of memory. Lower is better.
     pub(in crate::bench) const fn cost(value: f64) -> Self {
         Self {
             value,
@@ -45,7 +45,7 @@ struct Row {
 }
 
 impl Row {
-    /// Round by round; above 1 where Hearth is better.
+    /// Returns the ratio of each round. A ratio above 1 means that Hearth is better.
     fn ratios(&self) -> Vec<f64> {
         let ratio = |(ours, peer): (&Sample, &Sample)| {
             if ours.more_is_better {
@@ -58,7 +58,7 @@ impl Row {
     }
 }
 
-/// Three significant digits, or the whole number.
+/// Formats a value with three significant digits, or as an integer if it has more.
 fn number(value: f64) -> String {
     let decimals = usize::from(value < 100.0) + usize::from(value < 10.0);
     format!("{value:.decimals$}")
@@ -87,12 +87,12 @@ fn spread(values: &[f64]) -> String {
     format!("{} to {}", number(least), number(most))
 }
 
-/// Rows in the order of their first samples.
+/// The rows, in the order in which they were first added.
 #[derive(Debug, Default)]
 pub(in crate::bench) struct Table(Vec<Row>);
 
 impl Table {
-    /// Adds one round of Hearth's, or of the peer's.
+    /// Adds one round's sample for Hearth or for the peer.
     pub(in crate::bench) fn add(&mut self, name: &str, is_ours: bool, sample: Sample) {
         let at = self
             .0
@@ -110,8 +110,9 @@ impl Table {
         if is_ours { &mut row.ours } else { &mut row.peer }.push(sample);
     }
 
-    /// What has fallen a quarter below the same row in `document`, or is missing there. Rows without a peer depend on the
-    /// machine, and single rounds on chance; neither is compared.
+    /// Returns a message for each row whose ratio is more than a quarter below its ratio in `document`, or
+    /// that is missing there. Rows without a peer are skipped because they depend on the host, and rows with
+    /// one round because they are too noisy.
     pub(super) fn regressions(&self, document: &str) -> Vec<String> {
         let regression = |row: &Row| {
             let ratios = Some(row.ratios()).filter(|ratios| ratios.len() > 1)?;

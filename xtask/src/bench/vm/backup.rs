@@ -1,7 +1,8 @@
-//! Backups and restores of a running VM's volume, beside restic on a file with the same bytes.
+//! Compares backups and restores of a running VM's volume with restic on a file that has the same contents.
 //!
-//! Both compress, encrypt and write to a new repository on the same disk, with their defaults. Both begin with their input out
-//! of the page cache, and end when their output is on disk. Half of the data is random and half is text; none repeats.
+//! Both use their defaults to compress, encrypt and write to a new repository on the same disk. Both start
+//! with their input evicted from the page cache, and finish when their output is on disk. Half of the data is
+//! random and half is text, and none of it can be deduplicated.
 
 use std::fs::{self, File};
 use std::io::{BufWriter, Write};
@@ -16,11 +17,11 @@ use serde_json::Value;
 
 use super::{CleanUp, Hearth, NAME, Vm, percentile};
 
-/// What the guest changes before each incremental backup.
+/// Amount of data that the guest changes before each incremental backup.
 const CHANGES_MIB: [u32; 2] = [32, 256];
 const PASSPHRASE: &str = "a passphrase for a benchmark";
 
-/// Measurements by name.
+/// Named measurements, in the order in which they are printed.
 type Figures = Vec<(String, f64)>;
 
 pub(super) fn run(hearth: Hearth<'_>, parent: &Path, rounds: usize, sizes_gib: &[u32]) -> Result<()> {
@@ -59,6 +60,7 @@ fn write_data(path: &Path, gib: u32) -> Result<()> {
     let mut noise = File::open("/dev/urandom")?;
     for _ in 0..gib * 512 {
         std::io::Read::read_exact(&mut noise, &mut random)?;
+        // Start each page of text with random bytes, so that no two pages are equal.
         for (page, salt) in text.chunks_mut(4096).zip(random.chunks(8)) {
             page.split_at_mut(8).0.copy_from_slice(salt);
         }
@@ -84,7 +86,7 @@ fn seconds(command: Cmd) -> Result<f64> {
     Ok(begin.elapsed().as_secs_f64())
 }
 
-/// The seconds of restic's backup and restore of the file `disk`.
+/// Returns the seconds that restic takes to back up and to restore the file `disk`.
 fn restic(directory: &Path) -> Result<[f64; 2]> {
     let restic = |words| {
         Cmd::new("restic")
@@ -104,6 +106,7 @@ fn restic(directory: &Path) -> Result<[f64; 2]> {
     Ok([backup, restore])
 }
 
+/// Makes the guest overwrite `mib` MiB of its volume, in scattered 4 MiB blocks.
 fn change(hearth: Hearth<'_>, mib: u32) -> Result<()> {
     let script = format!(
         "until [ -b /dev/vdb ]; do sleep 1; done; dd if=/dev/urandom of=/tmp/block bs=1M count=4 && for i in $(seq 0 {}); do \
@@ -117,7 +120,7 @@ fn change(hearth: Hearth<'_>, mib: u32) -> Result<()> {
         .map(drop)
 }
 
-/// The peak memory of PlasmaVMC and of the largest agent since the last call, in MiB.
+/// Returns the peak memory of PlasmaVMC and of the largest agent since the last call, in MiB.
 fn peak_memory(hearth: Hearth<'_>) -> Result<[f64; 2]> {
     let status = hearth.command("-o json status").run()?.json()?;
     let [mut server, mut agent] = [0.0_f64; 2];
@@ -133,6 +136,7 @@ fn peak_memory(hearth: Hearth<'_>) -> Result<[f64; 2]> {
             .skip_while(|word| *word != "VmHWM:")
             .nth(1);
         *peak = peak.max(kib.context("no VmHWM")?.parse::<f64>()? / 1024.0);
+        // Writing 5 resets the process's peak resident set size.
         fs::write(format!("/proc/{}/clear_refs", service["pid"]), "5")?;
     }
     Ok([server, agent])
@@ -163,7 +167,7 @@ fn round(hearth: Hearth<'_>, parent: &Path, gib: u32) -> Result<Figures> {
     command(format!("vm start {NAME} --wait-for guest")).ok()?;
     command(format!("volume attach {NAME} {NAME} --wait")).ok()?;
     let list = || hearth.json(&format!("backup list --target {NAME}"));
-    // Opens the repository, which stretches the passphrase once per server start.
+    // Open the repository before timing anything, because that runs the key derivation once per server start.
     list()?;
     peak_memory(hearth)?;
     let replicate = |verb: &str| seconds(command(format!("vm replication {verb} {NAME} --wait")));
@@ -207,7 +211,7 @@ fn round(hearth: Hearth<'_>, parent: &Path, gib: u32) -> Result<Figures> {
     }
     figures.extend(
         ["server", "agent"]
-            .map(|who| format!("peak memory of the {who}, MiB"))
+            .map(|process| format!("peak memory of the {process}, MiB"))
             .into_iter()
             .zip(peak_memory(hearth)?),
     );

@@ -1,6 +1,6 @@
 //! The tiny guest under a plain QEMU command: q35, qcow2 on virtio-blk, virtio-net on a tap, and QEMU's defaults.
 //!
-//! It has two data disks: `vdb` with direct I/O, as Hearth opens disks, and `vdc` through the host's page cache.
+//! The guest has two data disks: `vdb` uses direct I/O, as Hearth does, and `vdc` uses the host's page cache.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
@@ -12,9 +12,9 @@ use hearth_tests::Cmd;
 use hearth_tests::guest::Console;
 use tempfile::TempDir;
 
-/// The guest's address, in a network namespace of its own.
+/// The guest's address, in its own network namespace.
 pub(super) const ADDRESS: &str = "192.0.2.2";
-/// The processor that Hearth emulates.
+/// QEMU arguments for the same emulated CPU that Hearth uses.
 const TCG: &str = "-accel tcg,tb-size=128,thread=single -cpu qemu64,+cx16,+lahf_lm,+popcnt,+sse3,+ssse3,+sse4.1,+sse4.2,+rdrand";
 const TAP: &str = "ip tuntap add tap0 mode tap && ip address add 192.0.2.1/24 dev tap0 && ip link set tap0 up && exec \"$@\"";
 
@@ -47,7 +47,7 @@ impl Bare {
         Ok(Self { directory, arguments })
     }
 
-    /// Milliseconds from the start of the process until its monitor says that the guest runs.
+    /// Returns the milliseconds from spawning QEMU until its monitor reports that the guest is running.
     pub(super) fn time_start(&self) -> Result<f64> {
         let command = Cmd::new("qemu-system-x86_64")
             .words(&self.arguments)
@@ -74,7 +74,7 @@ impl Bare {
         Ok(elapsed.as_secs_f64() * 1000.0)
     }
 
-    /// Boots the guest and logs in. It ends with its console.
+    /// Boots the guest and logs in. Dropping the console stops the guest.
     pub(super) fn boot(&self) -> Result<Console> {
         let command = Cmd::new("unshare")
             .words("--net sh -c")
@@ -91,7 +91,7 @@ impl Bare {
         Ok(console)
     }
 
-    /// A shell that reaches the booted guest.
+    /// Returns a shell command that runs in the guest's network namespace on the host.
     pub(super) fn shell(&self) -> Result<Cmd> {
         let pid =
             std::fs::read_to_string(self.directory.path().join("qemu.pid")).context("QEMU does not run")?;

@@ -1,6 +1,7 @@
-//! `cargo xtask bench vm`: a VM of Hearth beside the same guest under a plain QEMU command.
+//! `cargo xtask bench vm`: compares a Hearth VM with the same guest under a plain QEMU command.
 //!
-//! It uses the cluster that runs on this machine (`hearth up`), and needs root for the plain guest's tap device.
+//! It uses the cluster that is running on this host (`hearth up`), and needs root for the plain guest's tap
+//! device.
 
 mod backup;
 mod bare;
@@ -13,7 +14,7 @@ use anyhow::{Result, ensure};
 use hearth_tests::Cmd;
 use serde_json::Value;
 
-/// The name of the VM and of the volume that it creates.
+/// The name of the VM and the volume that the benchmark creates.
 const NAME: &str = "bench-of-xtask";
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
@@ -42,13 +43,14 @@ pub(super) fn run(args: &super::BenchArgs) -> Result<()> {
     })
 }
 
-/// The `hearth` program.
+/// Path of the `hearth` CLI.
 #[derive(Clone, Copy)]
 struct Hearth<'a>(&'a Path);
 
 /// A running VM, deleted on drop.
 struct Vm<'a> {
     hearth: Hearth<'a>,
+    /// The JSON output of `vm create`.
     show: Value,
 }
 
@@ -81,7 +83,7 @@ impl Drop for Vm<'_> {
     }
 }
 
-/// Runs a command on drop.
+/// Runs a `hearth` command on drop.
 struct CleanUp<'a>(Hearth<'a>, String);
 
 impl<'a> CleanUp<'a> {
@@ -98,7 +100,7 @@ impl Drop for CleanUp<'_> {
     }
 }
 
-/// The value below which `percent` of the values lie.
+/// Returns the given percentile of the values, or NaN if there are none.
 fn percentile(values: &[f64], percent: usize) -> f64 {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);

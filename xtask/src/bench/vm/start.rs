@@ -1,7 +1,8 @@
-//! The time until a VM runs.
+//! Measures how long a VM takes to start.
 //!
-//! Hearth's time is that of the VM's operation, from the request's acceptance to the report that the guest runs, with the image in the
-//! node's cache. The plain command's ends when QEMU's monitor says so. Both are measured in turn.
+//! For Hearth, this is the duration of the VM's operation, from accepting the request to the report that the
+//! guest is running, with the image already in the node's cache. For plain QEMU, it ends when the monitor
+//! reports that the guest is running. The two are measured alternately.
 
 use anyhow::{Context, Result};
 use serde_json::Value;
@@ -48,8 +49,8 @@ pub(super) fn run(hearth: Hearth<'_>, bare: &Bare, rounds: usize) -> Result<()> 
     Ok(())
 }
 
-/// Milliseconds from acceptance to the first report, from there to QEMU's start, and from there to the end. What passed too fast to be
-/// reported took no time.
+/// Returns three durations in milliseconds: from acceptance to the first report, from there to QEMU's start,
+/// and from there to completion. A step that was too short to be reported counts as zero.
 fn steps(operation: &Value) -> Result<Vec<f64>> {
     let steps = operation["steps"].as_array().context("no steps")?;
     let at = |name: &str| {

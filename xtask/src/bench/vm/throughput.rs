@@ -1,4 +1,4 @@
-//! A guest's disk and network throughput, and the time of a snapshot at two sizes.
+//! Measures a guest's disk and network throughput, and the time to take a snapshot at each disk size.
 
 use std::time::Instant;
 
@@ -9,23 +9,23 @@ use hearth_tests::guest::Console;
 use super::bare::{self, Bare};
 use super::{CleanUp, Hearth, NAME, percentile};
 
-/// A block of random data in the guest's memory, which is written over and over.
+/// Size of the block of random data in the guest's memory that is written repeatedly.
 const BLOCK_MIB: u32 = 32;
 const DISK_MIB: u32 = 1024;
 const NETWORK_MIB: u32 = 256;
-/// A VM has at most 32 snapshots.
+/// Rounds per disk size. A VM can have at most 32 snapshots, and there are two sizes by default.
 const MAX_SNAPSHOT_ROUNDS: usize = 16;
 
 struct Guest<'a> {
     console: Console,
     address: String,
     disk: &'static str,
-    /// Makes a shell that reaches the guest.
+    /// Returns a shell command on the host from which the guest is reachable.
     shell: &'a dyn Fn() -> Result<Cmd>,
 }
 
 impl Guest<'_> {
-    /// Seconds by the guest's clock.
+    /// Runs a command in the guest, and returns its duration in seconds by the guest's clock.
     fn time(&mut self, command: &str) -> Result<f64> {
         let line = format!("read a _ </proc/uptime; {command} && read b _ </proc/uptime && echo $a $b");
         let printed = self.console.run(&line)?;
@@ -48,7 +48,7 @@ impl Guest<'_> {
         self.write(0).map(drop)
     }
 
-    /// Writes the given GiB of the volume, and flushes it.
+    /// Writes and flushes the GiB with index `gib`, and returns the throughput in MiB/s.
     fn write(&mut self, gib: u32) -> Result<f64> {
         let first = gib * DISK_MIB;
         let last = (gib + 1) * DISK_MIB - 1;
@@ -66,7 +66,8 @@ impl Guest<'_> {
         Ok(f64::from(DISK_MIB) / self.time(&dd)?)
     }
 
-    /// One TCP connection, whose end the guest closes when it is done.
+    /// Returns the throughput of one TCP connection in MiB/s. The guest closes the connection when it is
+    /// done.
     fn network(&mut self, to_guest: bool) -> Result<f64> {
         let source = format!("head -c {} /dev/zero", u64::from(NETWORK_MIB) << 20);
         let send = format!("dd if=/dev/zero bs=1M count={NETWORK_MIB} 2>/dev/null");
