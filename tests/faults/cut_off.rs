@@ -1,5 +1,7 @@
-//! The machine that began the cluster loses its cable under a guest with high availability. Its configuration names no member of
-//! the store but its own, and that one has no leader then: this must not look like a store without a quorum.
+//! Disconnects the cluster's first machine while it runs an HA guest.
+//!
+//! That machine's configuration lists only its own Chainfire member, which has no leader during the
+//! partition. The node must not mistake this for a cluster-wide loss of quorum.
 
 use std::time::Instant;
 
@@ -22,7 +24,9 @@ pub(crate) fn check(machines: &Machines, first: &Machine, second: &Machine) -> R
 
     Cmd::new("ip").words("link set port1 down").ok()?;
     let cut = Instant::now();
-    wait::until("it runs elsewhere", 120, || Ok(guests().find(|pid| *pid != old)))?;
+    wait::until("the guest runs on another node", 120, || {
+        Ok(guests().find(|pid| *pid != old))
+    })?;
     ensure!(!is_running(old), "the guest runs twice");
     println!("elsewhere {:.1?} after the cut", cut.elapsed());
 
@@ -30,7 +34,7 @@ pub(crate) fn check(machines: &Machines, first: &Machine, second: &Machine) -> R
     first.wait_for_failover()?;
     first.done("--idempotency-key ha-purged trash purge ha")?;
     first.done("--idempotency-key ha-ends vm delete ha --wait")?;
-    wait::until_ok("the second machine is well", 120, || {
+    wait::until_ok("the second machine is healthy", 120, || {
         second.hearth("status --local").ok().map(drop)
     })
 }

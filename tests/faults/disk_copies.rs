@@ -1,4 +1,5 @@
-//! Migrations keep a disk's bytes, and merges and backups stay within space and memory. No guest boots.
+//! Migrations preserve disk contents, and merges and backups stay within their space and memory limits. No
+//! guest OS boots.
 //!
 //! Covers: plasmavmc-agent::copy, plasmavmc-agent::transfer, plasmavmc-agent::blocked_merges,
 //! plasmavmc-hypervisor::layers, plasmavmc-hypervisor::space, plasmavmc-vms::migrate, plasmavmc-vms::snapshot,
@@ -82,7 +83,7 @@ fn a_restored_disk_keeps_its_zeros_in_a_live_migration(platform: &Platform) -> R
             "vm start z --wait-for running",
         ],
     )?;
-    // The disk alone, below a snapshot, and alone again.
+    // Migrate the disk without a snapshot, with one, and after the snapshot is deleted.
     for (round, change) in [
         "vm show z",
         "vm snapshot create z s --wait",
@@ -150,7 +151,8 @@ fn merges_take_the_cheap_way_and_leave_the_reserve() -> Result<()> {
         platform.up("--no-first-vm --nodes 1")?;
         let stop = "vm stop m --force --wait";
         let start = "vm start m --wait-for running";
-        let (snapshot, delete) = ("vm snapshot create m s --wait", "vm snapshot delete m s --wait");
+        let snapshot = "vm snapshot create m s --wait";
+        let delete = "vm snapshot delete m s --wait";
         run(
             platform,
             &[
@@ -162,18 +164,19 @@ fn merges_take_the_cheap_way_and_leave_the_reserve() -> Result<()> {
         )?;
         let file = volume_file(platform, "data")?;
 
-        // A second copy of the data does not fit.
+        // A second copy of this data would not fit on the file system.
         qemu_io(&file, "", "write -P 1 0 320M")?;
         run(platform, &[start, snapshot, delete, stop])?;
         ensure!(layers(&file)? == 0, "the empty layer was not merged");
 
-        // Inside the reserve, but the merge only overwrites, and frees space.
+        // Free space is now below the reserve, but this merge is allowed because it only overwrites data and
+        // frees space.
         run(platform, &[snapshot])?;
         qemu_io(&file, "", "write -P 2 0 100M")?;
         run(platform, &[start, delete, stop])?;
         ensure!(layers(&file)? == 0, "the overwritten data was not merged");
 
-        // This merge would fit, but only by taking from the reserve.
+        // This merge would fit only by using the reserve, so it must be postponed.
         run(platform, &[snapshot])?;
         qemu_io(&file, "", "write -P 3 320M 100M")?;
         run(platform, &[start, delete])?;
@@ -182,7 +185,9 @@ fn merges_take_the_cheap_way_and_leave_the_reserve() -> Result<()> {
             let status = platform.hearth("-o json status").run()?;
             Ok(status.says(&["merge-blocked", "not enough space"]).is_ok())
         };
-        wait::until("the finding", 60, || Ok(is_reported()?.then_some(())))?;
+        wait::until("the blocked merge is reported", 60, || {
+            Ok(is_reported()?.then_some(()))
+        })?;
         platform
             .hearth("volume create copy --from data --wait")
             .refused()?
@@ -214,7 +219,7 @@ fn a_backup_of_many_layers_takes_little_memory(platform: &Platform) -> Result<()
     )?;
     let file = volume_file(platform, "huge")?;
     for day in 1..=4_u64 {
-        // One cluster in each L2 table, which makes 32 MiB of tables.
+        // Touch one cluster in each L2 table, which allocates 32 MiB of tables.
         let writes: Vec<_> = (0..512_u64)
             .map(|table| format!("write -q -z {} 64k", (table << 29) + (day << 16)))
             .collect();

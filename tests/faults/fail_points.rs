@@ -1,5 +1,6 @@
-//! Agent and server end themselves at named points of a creation and a deletion; the same commands, repeated with the
-//! same keys: each VM exists once, and in the end nothing of it is left.
+//! Crashes the agent and the server at fail points during VM creation and deletion, and retries the commands
+//! with the same idempotency keys. Each VM must exist exactly once, and nothing may be left after its
+//! deletion.
 //!
 //! Covers: plasmavmc-agent::vm, plasmavmc-agent::journal, plasmavmc-hypervisor::intent, plasmavmc-vms::create,
 //! plasmavmc-store::vm, plasmavmc-store::requests, plasmavmc-vms::idempotency, hearth-service
@@ -13,10 +14,10 @@ use hearth_tests::{Platform, leaks, repeat, store};
 pub(super) const AGENT: &str = "agent-node01";
 pub(super) const SERVER: &str = "plasmavmc";
 
-/// Who ends at which point.
+/// Pairs of a service and the fail point at which it crashes.
 type Points = &'static [(&'static str, &'static str)];
 
-/// Points of a creation, and of the deletion after it.
+/// For each cycle, the fail points of a creation and those of the following deletion.
 const CYCLES: [(Points, Points); 4] = [
     (
         &[(SERVER, "create.written"), (AGENT, "agent.start.journaled")],
@@ -36,7 +37,7 @@ const CYCLES: [(Points, Points); 4] = [
 #[test]
 fn a_crash_at_any_point_makes_no_second_vm_and_leaves_nothing() -> Result<()> {
     Platform::light_scenario(&[store::NEED], |platform| {
-        // A process looks for the folder when it starts.
+        // A service checks for the fail point directory only at startup.
         platform.hearth("cluster init --nodes 1").ok()?;
         for service in [AGENT, SERVER] {
             fs::create_dir_all(folder(platform, service))?;
@@ -59,7 +60,7 @@ pub(super) fn folder(platform: &Platform, service: &str) -> PathBuf {
     platform.data().join(service).join("fail-points")
 }
 
-/// Arms points; what it returns fails unless all of them have been reached since.
+/// Arms the fail points. The returned closure fails unless all of them have been reached since.
 fn arm(platform: &Platform, points: Points) -> Result<impl Fn() -> Result<()> + use<>> {
     let files: Vec<PathBuf> = points
         .iter()
@@ -90,7 +91,7 @@ fn created_once(platform: &Platform, number: usize, points: Points) -> Result<St
     platform.guest(&id)?;
     let all = platform.json("vm list")?;
     ensure!(all.as_array().map(Vec::len) == Some(1), "{all}");
-    // The very same command once more is the very same request.
+    // Repeating the command with the same key must not create another VM.
     platform.hearth(&create).ok()?;
     ensure!(platform.guests().len() == 1, "{:?}", platform.guests());
     Ok(id)

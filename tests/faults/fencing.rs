@@ -1,7 +1,9 @@
-//! A node is cut off under a guest with high availability: seen from outside, it never runs twice, and it is back in
-//! time; what is on the node's own disk does not notice. A store without quorum touches nobody.
+//! Partitions a node that runs an HA guest. The guest must never run twice and must restart elsewhere in
+//! time, while a guest on the node's local disk keeps running. When Chainfire loses its quorum, no guest may
+//! be affected.
 //!
-//! `./test --full` repeats the partition 20 times, keeps the store and then the servers away for 300 s, and freezes a whole node.
+//! `./test --full` repeats the partition 20 times, stops Chainfire and then the servers for 300 s, and
+//! freezes a whole node.
 //!
 //! Covers: plasmavmc-guard, plasmavmc-core::fence, plasmavmc-agent::fencing, plasmavmc-vms::failover,
 //! plasmavmc-store::failover
@@ -22,18 +24,19 @@ use hearth_tests::{Platform, send, wait};
 use nix::sys::signal::Signal;
 use test_env::size;
 
-/// The lease, and 30 s, as it is promised. Only `--full` checks it.
+/// The promised failover time: the lease duration plus 30 s. Only `--full` checks it.
 const BACK_BY: Duration = Duration::from_secs(45);
-/// After this, the guest is not coming back.
+/// Without `--full`, the time after which the failover counts as hung.
 const HANG: Duration = Duration::from_secs(120);
-/// How long the store, and then the control plane, stays away.
+/// Duration of the Chainfire outage, and of the control plane outage after it.
 const OUTAGE_S: u32 = 300;
-/// Ports that the node's agent and guard reach through the wire: the members of the store, and the control plane.
+/// Ports that the node's agent and guard reach through the proxy: the Chainfire members and the control
+/// plane.
 const WIRED: [u16; 4] = [2379, 2381, 2383, 8444];
-/// Bytes that are passed on at a time.
 const PIECE: usize = 16 << 10;
 
-/// The node's way to everything; while it is cut, nothing gets through and nobody is told.
+/// A TCP proxy between a node and the rest of the cluster. While it is cut, traffic stalls and neither side
+/// gets an error.
 #[derive(Clone, Default)]
 struct Wire(Arc<AtomicBool>);
 
@@ -46,7 +49,7 @@ impl Wire {
         self.0.store(cut, Ordering::SeqCst);
     }
 
-    /// A port that leads to `port`. Its threads end with the test.
+    /// Returns a new local port that forwards to `port`. The forwarding threads run until the test ends.
     fn to(&self, port: u16) -> Result<u16> {
         let listener = TcpListener::bind("127.0.0.1:0")?;
         let own = listener.local_addr()?.port();
@@ -82,7 +85,7 @@ impl Wire {
     fn pass(&self, mut from: &TcpStream, mut to: &TcpStream) {
         let mut piece = vec![0; PIECE];
         while let Ok(read) = from.read(&mut piece) {
-            // What was on its way when the wire was cut arrives late, or never.
+            // Data that is in flight when the link is cut arrives late or never.
             self.wait();
             if read == 0 || to.write_all(piece.get(..read).unwrap_or_default()).is_err() {
                 break;
@@ -93,7 +96,7 @@ impl Wire {
     }
 }
 
-/// Puts the node's agent and guard behind the wire.
+/// Rewrites the configuration of the node's agent and guard so that they connect through a new proxy.
 fn rewire(platform: &Platform, node: &str) -> Result<Wire> {
     let wire = Wire::default();
     let mut ports = BTreeMap::new();
@@ -118,22 +121,24 @@ fn rewire(platform: &Platform, node: &str) -> Result<Wire> {
     Ok(wire)
 }
 
-/// Looks from outside: the QEMU processes of one VM, at every moment.
+/// Watches the host's process table to detect a VM that runs twice.
 struct Observer<'a> {
     platform: &'a Platform,
     vm: String,
-    /// The files of its disk and its volume.
+    /// The files of the VM's root disk and data volume.
     files: Vec<PathBuf>,
+    /// The highest number of QEMU processes that ran the VM, or had one of its files open, at the same time.
     most: usize,
     looks: u64,
 }
 
 impl Observer<'_> {
-    /// Each look reads the whole process table.
+    /// Sleeps between samples, because each sample reads the whole process table.
     fn pause() {
         thread::sleep(Duration::from_millis(size(200, 20)));
     }
 
+    /// Takes one sample and returns the pids of the VM's QEMU processes.
     fn look(&mut self) -> Vec<u32> {
         let guests = self.platform.guests();
         let own = guests.iter().filter(|(_, line)| line.contains(&self.vm));
@@ -147,7 +152,7 @@ impl Observer<'_> {
     }
 }
 
-/// How many QEMUs have a file open.
+/// Counts the QEMU processes that have `file` open.
 fn opened_by(guests: &[(u32, String)], file: &Path) -> usize {
     guests.iter().filter(|(pid, _)| has_open(*pid, file)).count()
 }
@@ -160,6 +165,7 @@ fn has_open(pid: u32, file: &Path) -> bool {
         .any(|open| open == file)
 }
 
+/// Creates a VM on `node` by cordoning the other nodes, and returns its id.
 fn create_on(platform: &Platform, vm: &str, node: &str, more: &str) -> Result<String> {
     let others = ["node01", "node02", "node03"]
         .into_iter()
@@ -195,10 +201,11 @@ fn a_cut_off_node_never_runs_a_guest_twice() -> Result<()> {
             partition(platform, &wire, run)?;
             ensure!(
                 platform.guest(&own)? == own_pid,
-                "the guest on the node's own disk was touched"
+                "the guest with a local disk was restarted"
             );
         }
-        // A guard has a few seconds to tell these outages from a partition, which a host shared with other tests may not give it.
+        // A guard has only a few seconds to distinguish these outages from a partition. A host that is shared
+        // with other tests may be too slow for that.
         if test_env::is_full() {
             frozen(platform)?;
             let vm = create_on(platform, "web", "node02", "--image light --ha")?;
@@ -207,7 +214,7 @@ fn a_cut_off_node_never_runs_a_guest_twice() -> Result<()> {
         }
         ensure!(
             platform.guest(&own)? == own_pid,
-            "the guest on the node's own disk was touched"
+            "the guest with a local disk was restarted"
         );
         Ok(())
     })
@@ -257,17 +264,20 @@ fn partition(platform: &Platform, wire: &Wire, run: u32) -> Result<()> {
         let limit = size(HANG, BACK_BY);
         ensure!(
             begin.elapsed() < limit,
-            "it is not back after {limit:?}; ended {ended:?}, {pids:?}"
+            "the guest has not restarted after {limit:?}; stopped after {ended:?}, {pids:?}"
         );
         Observer::pause();
     }
     let shown = platform.vm("web")?;
-    ensure!(shown["epoch"] == 2 && shown["node"] != "node01", "it is {shown}");
+    ensure!(
+        shown["epoch"] == 2 && shown["node"] != "node01",
+        "the VM did not fail over: {shown}"
+    );
     platform.settled("web", "running", 60)?;
-    // What was written before the cut is there, on the disk and on the volume.
-    find_marks(platform, run, &mut observer).context("after the take-over")?;
+    // Data that was written before the partition must be on both the root disk and the volume.
+    find_marks(platform, run, &mut observer).context("after the failover")?;
     wire.cut(false);
-    wait::until_ok("the node is well again", 60, || {
+    wait::until_ok("the node is healthy again", 60, || {
         observer.look();
         let status = platform.hearth("status --local").ok()?;
         status.says(&["guard-node01"])?;
@@ -280,7 +290,7 @@ fn partition(platform: &Platform, wire: &Wire, run: u32) -> Result<()> {
         Observer::pause();
     }
     println!(
-        "run {run}: ended {:.1} s after the cut, elsewhere after {:.1} s; {} looks, at most {} at once",
+        "run {run}: ended {:.1} s after the cut, elsewhere after {:.1} s; {} samples, at most {} at once",
         ended.unwrap_or_default().as_secs_f64(),
         back.unwrap_or_default().as_secs_f64(),
         observer.looks,
@@ -292,10 +302,10 @@ fn partition(platform: &Platform, wire: &Wire, run: u32) -> Result<()> {
         observer.most
     );
     platform.hearth("vm delete web --wait").ok()?;
-    wait::until_ok("the VM's disk has gone with it", 30, || {
+    wait::until_ok("the VM's root disk is deleted", 30, || {
         ensure!(
             platform.hearth("volume show web").run()?.code != Some(0),
-            "it is there"
+            "the volume still exists"
         );
         Ok(())
     })?;
@@ -305,7 +315,7 @@ fn partition(platform: &Platform, wire: &Wire, run: u32) -> Result<()> {
         .map(drop)
 }
 
-/// The files of volumes.
+/// Returns the canonical paths of the disk files of the named shared volumes.
 fn volume_files(platform: &Platform, names: &[&str]) -> Result<Vec<PathBuf>> {
     let file = |name: &&str| {
         let volume = platform.json(&format!("volume show {name}"))?;
@@ -316,14 +326,14 @@ fn volume_files(platform: &Platform, names: &[&str]) -> Result<Vec<PathBuf>> {
     names.iter().map(file).collect()
 }
 
-/// The disk of the volume beside the boot disk.
+/// Shell expression for the guest's device of the data volume, which it finds by size.
 const SECOND_DISK: &str =
     "$(for d in /sys/block/vd*; do [ $(cat $d/size) = 16384 ] && echo /dev/${d##*/}; done)";
 
-/// The tiny guest mounts its own disk in the background.
+/// Shell command that waits for `/data`, which the tiny guest mounts in the background.
 pub(super) const MOUNTED: &str = "while ! grep -q ' /data ' /proc/mounts; do sleep 1; done";
 
-/// The guest writes a mark to its own disk and one to its volume.
+/// Makes the guest write a mark to its root disk and another to its volume.
 fn leave_marks(platform: &Platform, run: u32) -> Result<()> {
     let mut console = Console::open(platform.hearth("vm console web"))?;
     console.log_in("web")?;
@@ -348,8 +358,9 @@ fn find_marks(platform: &Platform, run: u32, observer: &mut Observer<'_>) -> Res
     Ok(())
 }
 
-/// A whole node stands still, its guard too, and goes on after its guest was given away. The disk's lock is all there is then: the guest
-/// runs elsewhere only when the old one has ended.
+/// Freezes a whole node, including its guard, and resumes it after its guest has been reassigned. Only the
+/// disk lock then prevents a second copy: the guest may start elsewhere only after the old process has
+/// exited.
 fn frozen(platform: &Platform) -> Result<()> {
     let vm = create_on(
         platform,
@@ -370,7 +381,7 @@ fn frozen(platform: &Platform) -> Result<()> {
         Ok((!hearth_tests::is_running(old)).then_some(()))
     })?;
     println!(
-        "frozen: {}; ended {:.1?} after its node went on",
+        "frozen: {}; ended {:.1?} after its node resumed",
         refused["state_reason"],
         revived.elapsed()
     );
@@ -379,22 +390,23 @@ fn frozen(platform: &Platform) -> Result<()> {
     platform.is_healthy(90)
 }
 
-/// These are dead for a while: nobody can have been given a guest, so nobody is touched.
+/// Keeps `services` down for `seconds`. No guest can be reassigned during such an outage, so the guest must
+/// keep running.
 fn without(platform: &Platform, vm: &str, services: &[&str], seconds: u32) -> Result<()> {
     let before = platform.guest(vm)?;
     let supervisor = platform.pid("supervisor")?;
-    // Who would start them again.
+    // Otherwise the supervisor would restart the services.
     send(supervisor, Signal::SIGSTOP);
     for service in services {
         send(platform.pid(service)?, Signal::SIGKILL);
     }
     let begin = Instant::now();
     while begin.elapsed().as_secs() < seconds.into() {
-        ensure!(platform.guest(vm)? == before, "the guest was touched");
+        ensure!(platform.guest(vm)? == before, "the guest was restarted");
         thread::sleep(Duration::from_millis(100));
     }
     send(supervisor, Signal::SIGCONT);
     platform.is_healthy(90)?;
-    ensure!(platform.guest(vm)? == before, "the guest was touched");
+    ensure!(platform.guest(vm)? == before, "the guest was restarted");
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! What can go wrong while a machine is installed, beside a DHCP server that is somebody else's.
+//! Faults during a bare-metal installation, on a network that has a third-party DHCP server.
 //!
 //! Covers: kindling-installer, kindling-server::metal
 
@@ -13,7 +13,7 @@ use hearth_tests::metal::{self, Firmware, Metal};
 use hearth_tests::{metal_image, send};
 use nix::sys::signal::Signal;
 
-/// What the console says before a cut, and how many milliseconds later that comes at most.
+/// When to cut the power: a console message, and the maximum delay after it in milliseconds.
 const MOMENTS: [(&str, u32); 9] = [
     ("verify begun", 2000),
     ("disk begun", 100),
@@ -67,7 +67,8 @@ fn approve(first: &Machine, metal: &Metal) -> Result<()> {
         .map(drop)
 }
 
-/// Somebody's machine is left alone; then it is approved, and has another disk; then a byte of the system is another one.
+/// Checks that no disk is written in three cases: the machine is not approved, the approved disk is missing,
+/// and one byte of the system image is corrupt.
 fn wrong_things(first: &Machine, metal: &mut Metal) -> Result<()> {
     let disk = fs::File::options().write(true).open(metal.disk("DISK7")?)?;
     disk.write_all_at(b"somebody's", 4096)?;
@@ -101,11 +102,12 @@ fn wrong_things(first: &Machine, metal: &mut Metal) -> Result<()> {
     Ok(system.write_all_at(&byte, middle)?)
 }
 
-/// Switches it on until it installs (true) or starts from its disk. Cut off before its secret was on its disk, it needs approval again.
+/// Powers the machine on and returns whether it starts an installation, as opposed to booting from its disk.
+/// If it lost power before its secret reached the disk, it needs approval again, which this function gives.
 fn start(first: &Machine, metal: &mut Metal) -> Result<bool> {
     metal.switch_on(&["DISK7"])?;
     let says = |words: &str| metal.console().contains(words);
-    metal.until("it has started", || {
+    metal.until("the machine has started", || {
         Ok(["waiting for `hearth metal approve", "verify begun", "node07 at"]
             .into_iter()
             .any(says))
@@ -123,7 +125,10 @@ fn power_cuts(first: &Machine, metal: &mut Metal, cuts: u32) -> Result<()> {
     let mut has_system = false;
     for cut in 0..cuts as usize {
         let installs = start(first, metal)?;
-        ensure!(!(installs && has_system), "it is installed a second time");
+        ensure!(
+            !(installs && has_system),
+            "the machine is being installed a second time"
+        );
         let (moment, within_ms) = if installs {
             MOMENTS[cut * MOMENTS.len() / cuts as usize]
         } else {

@@ -1,6 +1,8 @@
-//! SIGKILL to every service in turn while VMs come and go: no guest dies, nothing is lost, nothing leaks.
+//! Sends SIGKILL to each service in turn while VMs are created and deleted. No guest may die, and nothing may
+//! be lost or leaked.
 //!
-//! `./test` runs one node, and `./test --full` three. `compute_only` kills the services that only such a node has.
+//! `./test` runs one node, and `./test --full` runs three. The `compute_only` scenario kills the services
+//! that exist only on a compute-only node.
 //!
 //! Covers: chainfire-member, chainfire-client, kv-engine, raft-host, iam-app, flashdns-nameserver, plasmavmc-hub,
 //! plasmavmc-agent::journal, plasmavmc-agent::session, plasmavmc-agent::supervisor, plasmavmc-store::observe,
@@ -60,7 +62,7 @@ fn no_kill_touches_a_guest_and_everything_converges() -> Result<()> {
     })
 }
 
-/// The guest that must not notice anything.
+/// A long-running guest that the kills must not affect.
 struct Steady {
     id: String,
     address: IpAddr,
@@ -84,11 +86,11 @@ impl Steady {
 
     fn still_runs(&self, platform: &Platform) -> Result<()> {
         let pid = platform.guest(&self.id)?;
-        ensure!(pid == self.pid, "its QEMU was {} and is {pid}", self.pid);
+        ensure!(pid == self.pid, "the QEMU pid changed from {} to {pid}", self.pid);
         guest::answers_echo(self.address, 60)
     }
 
-    /// The same process, the same boot, the same name.
+    /// Checks that the guest has the same QEMU process and boot id, and that its DNS name still resolves.
     fn is_untouched(&self, platform: &Platform) -> Result<()> {
         self.still_runs(platform)?;
         let mut console = Console::open(platform.hearth("vm console steady"))?;
@@ -97,13 +99,13 @@ impl Steady {
         let found = guest::dig("steady.default.hearth.internal A")?;
         ensure!(
             found == [platform.address("steady")?.to_string()],
-            "its name is {found:?}"
+            "the guest's name resolves to {found:?}"
         );
         Ok(())
     }
 }
 
-/// Everything that the supervisor runs.
+/// Returns the names of all services that the supervisor runs.
 fn services(platform: &Platform) -> Result<Vec<String>> {
     let mut all = vec![];
     for file in fs::read_dir(platform.data().join("run"))? {
@@ -115,12 +117,12 @@ fn services(platform: &Platform) -> Result<Vec<String>> {
     let status = platform.json("status --local")?;
     ensure!(
         status.as_array().map(Vec::len) == Some(all.len()),
-        "{all:?} are not all of {status}"
+        "the pid files {all:?} do not match {status}"
     );
     Ok(all)
 }
 
-/// The next supervisor adopts the running services.
+/// Kills the supervisor and checks that its successor adopts the running services.
 fn kill_supervisor(platform: &Platform) -> Result<()> {
     let supervisor = platform.pid(SUPERVISOR)?;
     let service = platform.pid("plasmavmc")?;
@@ -133,15 +135,15 @@ fn kill_supervisor(platform: &Platform) -> Result<()> {
     Ok(())
 }
 
-/// Returns the VM's id. Requests that meet a dead service are repeated.
+/// Creates and deletes a VM, and returns its id. Requests that hit a dead service are retried.
 fn create_and_delete(platform: &Platform, number: usize) -> Result<String> {
     let name = format!("churn{number}");
     let create = format!("vm create {name} --image light --cpus 1 --memory 96MiB");
-    // A create whose answer was lost has been done: the repetition finds the name taken.
+    // If a create succeeded but its response was lost, the retry fails because the name is taken.
     repeat(|| platform.hearth(&create), |output| output.code == Some(7))?;
     let id = wait::until(&format!("{name} is running"), 120, || {
         let vm = platform.vm(&name)?;
-        ensure!(vm["state"] == "running", "it is {vm}");
+        ensure!(vm["state"] == "running", "the VM is not running: {vm}");
         Ok(vm["id"].as_str().map(str::to_owned))
     })?;
     let delete = format!("vm delete {name} --wait");

@@ -1,6 +1,6 @@
-//! A running guest goes to and fro between two nodes while it writes to its disk. Agents and the server end themselves at
-//! named points on its way, and hypervisors are killed. Seen from outside: no disk is ever open for writing twice, one copy
-//! runs in the end, the guest has not noticed more than it must, and nothing is left.
+//! Migrates a running guest back and forth between two nodes while it writes to its disk. Agents and the
+//! server crash at fail points, and QEMU is killed. No disk may ever be open for writing twice, exactly one
+//! copy of the guest must run afterwards, the guest must lose no synced write, and nothing may leak.
 //!
 //! `./test` runs the first two migrations of [`ROUND`] and of [`OWN_DISK`]; `./test --full` runs all of them four times.
 //!
@@ -23,22 +23,23 @@ use test_env::size;
 use super::fencing::MOUNTED;
 
 const SERVER: &str = "plasmavmc";
-/// Counts in memory and on the disk, with `$pause` between steps.
+/// Guest script that increments a counter in memory and on disk, and runs `$pause` between steps.
 const COUNT: &str = "{ (i=0; : >/data/all; while :; do i=$((i+1)); echo $i >>/data/all; echo $i >/data/n; \
     mv /data/n /data/count; sync; echo $i >/tmp/n; mv /tmp/n /tmp/count; $pause; done) & }";
 
+/// The process that crashes during a migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Who {
-    /// The agent of the node that has the guest.
+    /// The agent of the source node.
     Source,
-    /// That of the node that it goes to.
+    /// The agent of the target node.
     Target,
     Server,
-    /// The guest's own QEMU, when its memory travels.
+    /// The source QEMU, which is killed during the memory transfer.
     Guest,
 }
 
-/// What ends itself at which point, for each migration of a round.
+/// For each migration of a round, the processes that crash and their fail points.
 const ROUND: [&[(Who, &str)]; 7] = [
     &[],
     &[
@@ -58,7 +59,7 @@ const ROUND: [&[(Who, &str)]; 7] = [
     &[(Who::Guest, "")],
 ];
 
-/// Those of them for a guest that takes its disk along.
+/// The subset of [`ROUND`] for a guest whose local disk is migrated with it.
 const OWN_DISK: [&[(Who, &str)]; 4] = [ROUND[0], ROUND[4], ROUND[1], ROUND[3]];
 
 #[test]
@@ -91,7 +92,7 @@ fn a_guest_goes_to_and_fro_and_is_on_one_node_whatever_dies() -> Result<()> {
             .refused()?
             .says(&["node `ghost` not found"])?;
         platform.hearth("vm delete web --wait").ok()?;
-        let own = with_its_own_disk(platform).context("a guest with its own disk")?;
+        let own = with_its_own_disk(platform).context("a guest with a local disk")?;
         clean.are_all(platform, 60)?;
         leaks::no_file_names(platform, &[id, own])
     })
@@ -120,20 +121,24 @@ fn begin_to_count(console: &mut Console) -> Result<()> {
         .map(drop)
 }
 
-/// What the guest has counted to, and how often it has booted.
+/// Returns the guest's counter and its boot count.
 fn counted(platform: &Platform) -> Result<(u64, u64)> {
-    // Its agent may just be coming back, and its consoles with it.
-    wait::until("the guest says how far it has counted", 90, || {
+    // Retry, because the agent that serves the console may be restarting.
+    wait::until("the guest reports its counter", 90, || {
         Ok(count_now(platform).ok())
     })
 }
 
 fn count_now(platform: &Platform) -> Result<(u64, u64)> {
-    // The shell that has begun to count is still open; what it had shown stayed on the node before.
+    // The shell that started the counter is still logged in. Its earlier output stayed on the previous node.
     let mut console = Console::open(platform.hearth("vm console web"))?;
     let said = console.run("cat /tmp/count /data/boots")?;
     let mut numbers = said.split_whitespace().map(str::parse);
-    let mut next = || numbers.next().with_context(|| format!("it says `{said}`"));
+    let mut next = || {
+        numbers
+            .next()
+            .with_context(|| format!("the guest printed `{said}`"))
+    };
     Ok((next()??, next()??))
 }
 
@@ -164,7 +169,7 @@ fn migrate(platform: &Platform, id: &str, number: usize, points: &[(Who, &str)])
     if killed {
         let old = platform.guest(id)?;
         platform.hearth(&command).ok()?;
-        wait::until_ok("the guest is on its way", 60, || {
+        wait::until_ok("the target QEMU has started", 60, || {
             ensure!(platform.guests().len() == 2, "not yet");
             Ok(())
         })?;
@@ -173,7 +178,7 @@ fn migrate(platform: &Platform, id: &str, number: usize, points: &[(Who, &str)])
         repeat(|| platform.hearth(&command), |_| false)?;
     }
     let operation = wait::until("the migration has ended", 120, || {
-        // The server may just be dead.
+        // The server may be down at this moment.
         let Ok(all) = platform.json("op list --vm web") else {
             return Ok(None);
         };
@@ -203,17 +208,20 @@ fn migrate(platform: &Platform, id: &str, number: usize, points: &[(Who, &str)])
     let moved = node == target;
     ensure!(
         moved == (operation["state"] == "done"),
-        "it is on {node}: {operation}"
+        "the VM is on {node}: {operation}"
     );
-    ensure!(moved || !points.is_empty(), "it did not get over: {operation}");
+    ensure!(
+        moved || !points.is_empty(),
+        "the migration failed without a fault: {operation}"
+    );
     let address = platform.address("web")?;
     answers_echo(address, 60)?;
     ensure!(
         dig("web.default.hearth.internal A")? == [address.to_string()],
-        "its name is lost"
+        "the guest's name no longer resolves"
     );
     if killed {
-        // Its memory is gone, as with any QEMU that dies; its disk is not.
+        // Killing QEMU loses the guest's memory, but synced writes must survive.
         let mut console = log_in(platform)?;
         let said = console.run(&compare_disk(before.0))?;
         ensure!(said.ends_with("whole"), "a synced write is lost: {said}");
@@ -229,11 +237,12 @@ fn migrate(platform: &Platform, id: &str, number: usize, points: &[(Who, &str)])
             .run(&compare_disk(after.0))
             .map(Some)
     })?;
-    ensure!(said.ends_with("whole"), "something that it wrote is lost: {said}");
+    ensure!(said.ends_with("whole"), "a write is lost: {said}");
     Ok(())
 }
 
-/// A command that prints `whole` if the disk, not the guest's cache, has every number up to `count`.
+/// Returns a command that prints `whole` if the disk holds every number up to `count`. It drops the guest's
+/// cache first.
 fn compare_disk(count: u64) -> String {
     format!(
         "echo 3 >/proc/sys/vm/drop_caches; seq {count} >/tmp/all; head -n {count} /data/all | cmp - /tmp/all && echo whole"
@@ -246,7 +255,7 @@ fn with_its_own_disk(platform: &Platform) -> Result<String> {
         .ok()?;
     let id = platform.vm("web")?["id"].as_str().context("no id")?.to_owned();
     rounds(platform, &id, &OWN_DISK)?;
-    crate::functional::tunnels::screen(platform).context("its screen")?;
+    crate::functional::tunnels::screen(platform).context("the screen")?;
     crate::functional::tunnels::backups(platform, &id).context("backups")?;
 
     let node = platform.vm("web")?["node"]
@@ -260,17 +269,17 @@ fn with_its_own_disk(platform: &Platform) -> Result<String> {
     platform.hearth(&format!("node drain {node} --wait")).ok()?;
     ensure!(
         platform.json("volume show data")?["node"] != node,
-        "its volume has not left {node}"
+        "the volume has not left {node}"
     );
     platform.hearth("volume detach data --wait").ok()?;
     platform.hearth("volume delete data --wait").ok()?;
-    ensure!(platform.vm("web")?["node"] != node, "it has not left {node}");
+    ensure!(platform.vm("web")?["node"] != node, "the VM has not left {node}");
     platform.hearth(&format!("node uncordon {node}")).ok()?;
     platform.hearth("vm delete web --wait").ok()?;
     Ok(id)
 }
 
-/// The largest number of the platform's processes that had a file open for writing at once, during `work`.
+/// Runs `work` and returns the highest number of processes that had `file` open for writing at the same time.
 fn most_writers(platform: &Platform, file: &Path, work: impl FnOnce() -> Result<()>) -> Result<usize> {
     let most = AtomicUsize::new(0);
     let observe = |_: usize| -> Result<()> {
@@ -284,7 +293,7 @@ fn most_writers(platform: &Platform, file: &Path, work: impl FnOnce() -> Result<
     Ok(most.load(Ordering::Relaxed))
 }
 
-/// Whether a process has a file open for writing, as the kernel says it.
+/// Returns whether the process has `file` open for writing, according to `/proc`.
 fn writes(pid: u32, file: &Path) -> bool {
     let handles = fs::read_dir(format!("/proc/{pid}/fd"))
         .into_iter()

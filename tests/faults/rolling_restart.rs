@@ -1,5 +1,5 @@
-//! The Chainfire members and FlareDB stores of three nodes restart one by one under writes. No command fails, none is
-//! repeated, and every acknowledged write is there afterwards.
+//! Restarts the Chainfire members and FlareDB stores of three nodes one by one under a write load. Every
+//! command must succeed without a retry, and every acknowledged write must be present afterwards.
 //!
 //! Covers: chainfire-member, chainfire-server, chainfire-client, flaredb-server, flaredb-pd, flaredb-client, raft-host,
 //! kv-engine

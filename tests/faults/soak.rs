@@ -1,4 +1,5 @@
-//! The soak (`docs/guides/soak.md`): a fixed script in every run, all pairs and new seeds in `--full`.
+//! Runs the soak (`docs/guides/soak.md`). Every test run replays a fixed script; `--full` adds all pairs of
+//! actions and new random seeds.
 //!
 //! Covers: plasmavmc-agent, plasmavmc-hypervisor, plasmavmc-core, plasmavmc-store, plasmavmc-vms, plasmavmc-hub,
 //! plasmavmc-backups

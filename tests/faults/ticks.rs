@@ -1,5 +1,5 @@
-//! Guests on three machines count on their serial consoles while all servers and agents of PlasmaVMC are killed, in one order after the
-//! other. It takes 20 guests and 24 of the 720 orders.
+//! Guests on three machines print a counter to their serial consoles while all PlasmaVMC servers and agents
+//! are killed, each time in a different order. The test uses 20 guests and 24 of the 720 possible orders.
 //!
 //! Covers: plasmavmc-hub, plasmavmc-guard, plasmavmc-agent::session, plasmavmc-agent::supervisor
 
@@ -12,7 +12,8 @@ use hearth_tests::{send, wait};
 use nix::sys::signal::Signal;
 
 const COUNT: &str = "#!/bin/sh\ni=0\nwhile sleep 2; do i=$((i+1)); echo \"<$i>\" >/dev/ttyS0; done &\n";
-/// Has no factor in common with 720, so that its multiples reach every order, and few of them already differ much.
+/// Step between the permutation indices that are tested. It is coprime with 720, so its multiples reach every
+/// order, and even the first few give very different orders.
 const STRIDE: usize = 277;
 
 #[test]
@@ -40,7 +41,7 @@ fn no_guest_misses_a_tick() -> Result<()> {
                 "vm create g{n} --image tiny --cpus 1 --memory 96MiB --wait --user-data {}",
                 script.display()
             ))?;
-            wait::until("it counts", 240, || {
+            wait::until("every guest is counting", 240, || {
                 Ok(ticks(machines)?.iter().all(|(_, count)| *count > 0).then_some(()))
             })?;
         }
@@ -67,7 +68,7 @@ fn no_guest_misses_a_tick() -> Result<()> {
     })
 }
 
-/// Each guest's process, and how far its console has counted without a gap.
+/// Returns each guest's pid and tick count, and fails if a console log has a gap.
 fn ticks(machines: &Machines) -> Result<Vec<(u32, usize)>> {
     let mut all = vec![];
     for (pid, line) in machines
@@ -92,7 +93,8 @@ fn ticks(machines: &Machines) -> Result<Vec<(u32, usize)>> {
     Ok(all)
 }
 
-/// All six are dead at once before any comes back.
+/// Kills the six servers and agents in the permutation with index `order`. The supervisors are killed first,
+/// so that all six are down before any restarts.
 fn kill_all(machines: &Machines, mut order: usize) -> Result<()> {
     let mut victims = vec![];
     for number in 1..=3 {
@@ -111,7 +113,7 @@ fn kill_all(machines: &Machines, mut order: usize) -> Result<()> {
     for number in 1..=3 {
         machines.get(number)?.done("up")?;
     }
-    wait::until_ok("all are known to run", 120, || {
+    wait::until_ok("all VMs are reported as running", 120, || {
         let all = machines.get(1)?.done("-o json vm list")?.json()?;
         ensure!(
             all.as_array()

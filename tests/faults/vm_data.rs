@@ -1,4 +1,5 @@
-//! Agent and server are killed during snapshots, rollbacks, backups and restores: nothing is lost, nothing leaks.
+//! Kills the agent and the server during snapshots, rollbacks, backups and restores. Nothing may be lost or
+//! leaked.
 //!
 //! Covers: plasmavmc-backups, hearth-backup, plasmavmc-agent::transfer, plasmavmc-hypervisor::layers,
 //! plasmavmc-vms::snapshot
@@ -17,7 +18,7 @@ use self::Step::{Backup, DeleteSnapshot, Overwrite, Restore, Rollback, Snapshot}
 use super::fail_points::{AGENT, SERVER, folder};
 
 const LIMIT_S: u64 = 300;
-/// Prints what the guest's root disk and volume hold.
+/// Guest command that prints the contents, or their checksums, of the root disk and the volume.
 const READ: &str = "cat /data/text; md5sum </data/noise; head -c 8388608 /dev/vdb | md5sum";
 
 #[derive(Clone, Copy, Debug)]
@@ -32,9 +33,9 @@ enum Step {
 
 #[derive(Clone, Copy, Debug)]
 enum Kill {
-    /// At a fail point.
+    /// Crashes the service at this fail point.
     At(&'static str),
-    /// By SIGKILL, this many milliseconds after the command has started.
+    /// Sends SIGKILL this many milliseconds after the command has started.
     After(u64),
 }
 
@@ -97,12 +98,12 @@ fn twenty_kills_lose_nothing_and_leak_nothing() -> Result<()> {
     })
 }
 
-/// What was acknowledged, with the contents that it must hold.
+/// The acknowledged snapshots and backups, each with the contents that it must hold.
 struct History<'a> {
     platform: &'a Platform,
     snapshots: Vec<(String, String)>,
     backups: Vec<(String, String)>,
-    /// Every VM and volume that has existed.
+    /// The ids of all VMs and volumes that have existed.
     ids: BTreeSet<String>,
 }
 
@@ -154,7 +155,7 @@ impl<'a> History<'a> {
             repeat(command, |_| false)
         })?;
         wait::until_ok(&format!("{victim} has died and is back"), 60, || {
-            ensure!(self.platform.pid(victim)? != old, "it is the same process");
+            ensure!(self.platform.pid(victim)? != old, "the process has not restarted");
             Ok(())
         })?;
         self.platform.is_healthy(60)?;
@@ -226,7 +227,7 @@ impl<'a> History<'a> {
         self.holds("web", &contents)
     }
 
-    /// Everything that was acknowledged exists once and still has its contents.
+    /// Checks that each acknowledged snapshot and backup exists exactly once and still has its contents.
     fn check_everything(&mut self) -> Result<()> {
         for (list, field, expected) in [
             ("vm snapshot list web", "name", &self.snapshots),

@@ -14,7 +14,7 @@ use super::machines::token;
 
 const NAME: &str = "cloud.example.com";
 const URL: &str = "https://cloud.example.com:8440";
-/// Debian's, which has the packaged authlib.
+/// Debian's interpreter, which can import the packaged authlib.
 const PYTHON: &str = "/usr/bin/python3";
 
 #[test]
@@ -40,7 +40,7 @@ fn clients_outlive_the_first_machine_through_the_cluster_name() -> Result<()> {
         oidc["refresh_token"] = laptop.oidc(&oidc)?["refresh_token"].clone();
 
         nodes[0].cut_power(machines)?;
-        wait::until_ok("the others have a quorum", 90, || {
+        wait::until_ok("the remaining nodes have a quorum", 90, || {
             laptop.curl("/readyz").map(drop)
         })?;
         wait_for_failover(|words| laptop.hearth(words))?;
@@ -57,7 +57,8 @@ fn clients_outlive_the_first_machine_through_the_cluster_name() -> Result<()> {
         let seen = laptop.oidc(&oidc).context("the OIDC client")?;
         ensure!(seen["user"] == "admin" && seen["refreshed"] == true, "{seen}");
 
-        // Without help from DNS, the CLI moves to the nodes that it has learned.
+        // Even if DNS returns only the dead node, the CLI fails over to the node addresses that it has
+        // learned.
         laptop.resolve_to(&nodes[..1])?;
         for context in ["name", "old"] {
             let projects = laptop.done(&format!("--context {context} project list"))?;
@@ -106,7 +107,8 @@ fn start_cluster(directory: &Path, nodes: &[&Machine; 3]) -> Result<()> {
     })
 }
 
-/// Creates the contexts `name`, from the cluster's name alone, and `old`, from Aegis's port of the first node.
+/// Creates two CLI contexts: `name` from the cluster's name alone, and `old` from the first node's Aegis
+/// port.
 fn sign_in(laptop: &Laptop, first: &Machine, password: &str) -> Result<()> {
     let login = |words: &str| {
         let command = laptop.hearth(&format!("login --username admin --password-stdin {words}"));
@@ -133,7 +135,8 @@ fn sign_in(laptop: &Laptop, first: &Machine, password: &str) -> Result<()> {
     Ok(())
 }
 
-/// Each command would fail the second time without its key. Returns the secret of the OAuth client `wiki`.
+/// Runs commands twice that would fail the second time without their idempotency key. Then creates the OAuth
+/// client `wiki` and returns its secret.
 fn repeat_changes(laptop: &Laptop) -> Result<Value> {
     for (key, command) in [
         "project create before",
@@ -151,7 +154,7 @@ fn repeat_changes(laptop: &Laptop) -> Result<Value> {
     Ok(client.json()?["client_secret"].clone())
 }
 
-/// A machine outside the cluster, whose trust store has the public CA only.
+/// A machine outside the cluster that trusts only the public CA.
 struct Laptop<'a> {
     machine: &'a Machine,
     hosts: PathBuf,

@@ -1,4 +1,4 @@
-//! Single files from a backup, with Debian's libguestfs.
+//! Extracts single files from a backup, using Debian's libguestfs.
 //!
 //! Covers: plasmavmc-backups, hearth::backup
 
@@ -7,7 +7,8 @@ use std::fs;
 use anyhow::{Context, Result, ensure};
 use hearth_tests::{Cmd, Need, Platform, backup_target, root};
 
-/// An ext4 root, whose fstab mounts XFS on LVM from a second disk, and NTFS.
+/// A guestfish script that creates an ext4 root, an NTFS partition, and XFS on LVM on a second disk, which
+/// the root's fstab mounts.
 const MAKE_DISKS: &str = r#"
 sparse root.raw 128M
 sparse data.raw 400M
@@ -39,7 +40,7 @@ fn files_come_back_from_ext4_xfs_on_lvm_and_ntfs() -> Result<()> {
     if test_env::requires_full("reading single files from a backup") {
         return Ok(());
     }
-    // The host need not have a kernel in /boot.
+    // Download a kernel for libguestfs, because the host may have none in /boot.
     let downloads = tempfile::tempdir()?;
     Cmd::new(root().join("images/run-in-guest.sh"))
         .env("HEARTH_GUEST_KERNEL", downloads.path())

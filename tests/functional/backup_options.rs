@@ -1,4 +1,5 @@
-//! Excluded volumes, downloads, one VM of a cluster backup, schedules of snapshots and databases, and a guest's identity.
+//! Backup options: excluded volumes, downloads, restoring one VM from a cluster backup, schedules for
+//! snapshots and databases, and preserving a guest's identity.
 //!
 //! Covers: plasmavmc-backups, hearth-backup, plasmavmc-store::backups, hearth::backup, hearth::vm_backup,
 //! hearth::backup_chain, plasmavmc-agent::transfer, plasmavmc-hypervisor::export
@@ -45,7 +46,7 @@ fn expect(platform: &Platform, download: &str, letter: u8) -> Result<()> {
     run(platform, &[&format!("{download} disk --force")])?;
     ensure!(
         fs::read(platform.sandbox().path().join("disk"))? == vec![letter; 1 << 20],
-        "`{download}` gave other bytes"
+        "`{download}` returned the wrong bytes"
     );
     Ok(())
 }
@@ -58,7 +59,7 @@ fn excluded_volumes(platform: &Platform) -> Result<()> {
     run(platform, &["vm start web --wait"])?;
     let partial = platform.json("backup create web --exclude-volume cache --wait")?;
     ensure!(column(&partial["disks"], "name") == ["root", "data"], "{partial}");
-    // Its base lacks the volume.
+    // The base of this backup lacks `cache`, but the backup must contain all of that volume.
     let whole = id(&platform.json("backup create web --wait")?)?;
     expect(platform, &format!("backup download {whole} --volume cache"), b'c')?;
     run(platform, &["vm stop web --force --wait"])?;

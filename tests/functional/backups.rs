@@ -116,7 +116,8 @@ fn a_guest_comes_back_from_its_backups() -> Result<()> {
     })
 }
 
-/// The UUID, MAC address and disk serials that QEMU shows the guest `app`, and the instance id on its seed drive.
+/// Returns the identity of the guest `app`: its address, the UUID, MAC address and disk serials that QEMU
+/// gives it, and the instance id on its seed drive.
 fn identity(platform: &Platform) -> Result<Vec<String>> {
     let mut processes = platform.sandbox().processes().into_iter();
     let (_, qemu) = processes
@@ -145,7 +146,7 @@ fn identity(platform: &Platform) -> Result<Vec<String>> {
     Ok(found)
 }
 
-/// Needs a cluster with one backup target, and adds a second.
+/// Requires a cluster with one backup target, and adds a second.
 pub(super) fn a_guest_keeps_its_identity_through_rollback_and_restore(platform: &Platform) -> Result<()> {
     let run = |commands: &[&str]| {
         commands

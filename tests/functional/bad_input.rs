@@ -1,4 +1,5 @@
-//! What a user gets wrong: a message that says what, why and what to do, a code other than 0, nothing half-made.
+//! User mistakes and full disks. Each must produce a message that says what failed, why and what to do, must
+//! exit with a non-zero code, and must leave no partial state.
 //!
 //! Covers: hearth-types, hearth-text, hearth-api, plasmavmc-core, plasmavmc-client, plasmavmc-image,
 //! plasmavmc-vms::create, plasmavmc-vms::settings, hearth::values
@@ -12,21 +13,20 @@ use anyhow::{Context, Result, ensure};
 use hearth_tests::{Cmd, Platform, leaks, program, store, wait};
 
 const MIB: u64 = 1 << 20;
-/// Room for PlasmaVMC's images: the tiny one fits in twice, the test's own does not.
+/// Size of PlasmaVMC's image file system. It holds the tiny image twice, but not the test's large image.
 const IMAGE_ROOM: u64 = 41 * MIB;
-/// Room for the agent's copies of images: less than the tiny one.
+/// Size of the agent's image cache, which is too small for the tiny image.
 const CACHE_ROOM: u64 = 4 * MIB;
-/// A key that is in the store's log once.
+/// A key that occurs exactly once in Chainfire's Raft log.
 const RECORD: &[u8] = b"/full/and/again";
 const DAMAGED_BYTES: usize = 512;
-/// Room for the store.
 const STORE_ROOM: u64 = 512 * MIB;
 
 #[test]
 fn each_mistake_gets_an_answer_and_leaves_nothing() -> Result<()> {
     Platform::scenario(&[store::NEED], |platform| {
         let images = platform.data().join("plasmavmc/images");
-        taken_port(platform).context("a taken port")?;
+        taken_port(platform).context("a port in use")?;
         platform.sandbox().mount_small(&images, IMAGE_ROOM)?;
         platform
             .sandbox()
@@ -40,7 +40,7 @@ fn each_mistake_gets_an_answer_and_leaves_nothing() -> Result<()> {
         clean.are_all(platform, 5)?;
         bad_images(platform, &images).context("bad images")?;
         node_disk_full(platform, &clean).context("a full disk of a node")?;
-        store_disk_full(platform).context("a full disk of the store")?;
+        store_disk_full(platform).context("a full disk of Chainfire")?;
         damaged_log(platform).context("a damaged log")
     })
 }
@@ -58,7 +58,7 @@ fn taken_port(platform: &Platform) -> Result<()> {
     ])?;
     ensure!(
         !platform.data().exists(),
-        "a refused `hearth up` made {}",
+        "a refused `hearth up` created {}",
         platform.data().display()
     );
     ensure!(platform.sandbox().processes().is_empty());
@@ -90,7 +90,7 @@ fn bad_requests(platform: &Platform) -> Result<()> {
         output.says(&says)?;
         ensure!(
             output.stdout.is_empty(),
-            "messages belong to standard error: {output}"
+            "messages belong on standard error: {output}"
         );
     }
     ensure!(platform.json("vm list")? == serde_json::json!([]));
@@ -121,7 +121,7 @@ fn bad_images(platform: &Platform, folder: &Path) -> Result<()> {
         ))
         .refused()?
         .says(&["qcow2"])?;
-    // 24 MiB of what no file system can shrink to nothing.
+    // The data is non-zero, so that it cannot be stored as a sparse file.
     let large = platform.sandbox().path().join("large.raw");
     fs::write(&large, vec![7; 24 << 20])?;
     platform
@@ -154,7 +154,7 @@ fn node_disk_full(platform: &Platform, clean: &leaks::Traces) -> Result<()> {
     platform.hearth("vm delete stuck --wait").ok()?;
     clean.are_all(platform, 20)?;
     let left: Vec<_> = fs::read_dir(platform.data().join("agent-node01/images"))?.collect();
-    ensure!(left.is_empty(), "half an image stays: {left:?}");
+    ensure!(left.is_empty(), "a partial image is left: {left:?}");
     Ok(())
 }
 
@@ -162,13 +162,13 @@ fn store_disk_full(platform: &Platform) -> Result<()> {
     let filler = platform.data().join("chainfire-1/filler");
     let space = nix::sys::statvfs::statvfs(&platform.data().join("chainfire-1"))?;
     let free = space.blocks_available() * space.fragment_size();
-    // Four MiB stay: the member must refuse before the file system does.
+    // Leave 4 MiB free: the member must refuse writes before the file system does.
     fs::write(&filler, vec![0; usize::try_from(free.saturating_sub(4 * MIB))?])?;
     let put = || store::at(&store::MEMBERS[..1]).words("put /full/and/again x");
     wait::until_ok("writes are refused", 20, || {
         put().refused()?.says(&["database space exceeded"]).map(drop)
     })?;
-    // Reading goes on, and the user hears what is the matter.
+    // Reads still work, and `hearth status` explains the problem.
     store::at(&store::MEMBERS[..1])
         .words("get /full/and/again")
         .ok()?;
@@ -177,7 +177,7 @@ fn store_disk_full(platform: &Platform) -> Result<()> {
         .hearth("status")
         .refused()?
         .says(&["disk-full", "chainfire-nospace"])?;
-    // Hearth's own services still write, so that one can sign in and delete.
+    // Hearth's own services can still write, so that a user can sign in and delete resources.
     let credentials = fs::read_to_string(platform.data().join("admin-credentials"))?;
     let password = credentials
         .lines()
@@ -208,8 +208,9 @@ fn damaged_log(platform: &Platform) -> Result<()> {
     Ok(())
 }
 
-/// Flips bits in the middle of the log: from the key that was put while the disk was full on, over the end of its
-/// batch (the entry alone is looked at when it is read, and an applied one may never be).
+/// Corrupts the middle of the Raft log by inverting the bytes from [`RECORD`] to beyond the end of its batch.
+/// Damage to the entry alone would be detected only when the entry is read, and an applied entry may never be
+/// read again.
 fn flip_record(folder: &Path) -> Result<()> {
     for entry in fs::read_dir(folder)? {
         let path = entry?.path();

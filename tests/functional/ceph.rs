@@ -22,10 +22,10 @@ const NEEDS: [Need; 3] = [
 ];
 const POOL: &str = "vms/hearth";
 const SMALL: &str = "--image tiny --cpus 1 --memory 96MiB --wait";
-/// Waits for the tiny guest's `/data`: its root file system is in memory.
+/// Shell command that waits for the tiny guest's `/data`. The guest's root file system is in memory.
 const DATA_DISK: &str = "until [ -e /data/boots ]; do sleep 1; done";
 
-/// A platform whose agents use a Ceph cluster of its own.
+/// A platform whose agents use a dedicated Ceph cluster.
 struct Fixture<'a> {
     platform: &'a Platform,
     directory: PathBuf,
@@ -84,7 +84,7 @@ impl<'a> Fixture<'a> {
         self.platform.hearth(words).limit_s(300).ok().map(drop)
     }
 
-    /// One of Ceph's commands, as its administrator.
+    /// Builds a Ceph command that runs as the Ceph administrator.
     fn admin(&self, program: &str, words: &str) -> Cmd {
         let config = self.directory.join("ceph.conf");
         Cmd::new(program).env("CEPH_CONF", config).words(words)
@@ -102,7 +102,7 @@ impl<'a> Fixture<'a> {
         Ok(value.to_owned())
     }
 
-    /// The first line of a volume, read from Ceph.
+    /// Reads the first line of a volume directly from Ceph.
     fn first_line(&self, volume: &str) -> Result<String> {
         let id = self.field(&format!("volume show {volume}"), "id")?;
         let export = format!("export --no-progress {POOL}/hearth-{id} -");
@@ -120,7 +120,7 @@ impl<'a> Fixture<'a> {
         Ok(console)
     }
 
-    /// The volume's name in the guest, such as `vdb`.
+    /// Returns the volume's device name in the guest, such as `vdb`.
     fn device(&self, console: &mut Console, volume: &str) -> Result<String> {
         let serial = self.field(&format!("volume show {volume}"), "serial")?;
         let find = format!("cd /sys/block; grep -l {serial} vd*/serial | cut -d/ -f1; cd");
@@ -155,7 +155,7 @@ impl<'a> Fixture<'a> {
         Ok(())
     }
 
-    /// Nothing is left in Ceph: no image, trash entry, data object or owner record.
+    /// Empties the trash and checks that Ceph holds no image, trash entry, data object or owner record.
     fn assert_empty(&self) -> Result<()> {
         hearth_tests::leaks::empty_trash(self.platform)?;
         wait::until_ok("the pool is empty", 120, || {
@@ -191,7 +191,7 @@ fn a_volume_is_created_used_copied_and_deleted_through_crashes() -> Result<()> {
         ensure!(sectors == "24576", "the guest sees {sectors} sectors");
         drop(console);
         ceph.hearth("volume detach data --wait")?;
-        // A clone outlives its parents, and passes through a file and back.
+        // A clone survives the deletion of its source, and its data survives a copy to a local file and back.
         for command in [
             "create clone --from monday --size 16MiB",
             "delete monday",
@@ -238,7 +238,7 @@ fn rbd_volumes_come_back_from_the_trash_and_missing_ones_are_reported() -> Resul
 
         let id = ceph.field("volume show data", "id")?;
         ceph.admin("rbd", &format!("rm {POOL}/hearth-{id}")).ok()?;
-        wait::until_ok("the finding", 60, || {
+        wait::until_ok("the missing image is reported", 60, || {
             ceph.platform
                 .hearth("status")
                 .refused()?
@@ -252,6 +252,7 @@ fn rbd_volumes_come_back_from_the_trash_and_missing_ones_are_reported() -> Resul
     })
 }
 
+/// Checks that the Ceph key is on no command line, and in no data file except the agent's `ceph.conf`.
 fn the_key_is_hidden(ceph: &Fixture<'_>) -> Result<()> {
     let key = ceph.admin("ceph", "auth get-key client.hearth").ok()?.stdout;
     let processes = ceph.platform.sandbox().processes();
@@ -298,7 +299,7 @@ fn a_guest_migrates_and_fails_over_and_its_old_qemu_cannot_write() -> Result<()>
         ceph.hearth("vm migrate web --wait")?;
         let second = ceph.field("vm show web", "node")?;
         ensure!(second != first);
-        // The shell is still open, and the new node has no history with a login prompt.
+        // The shell is still logged in, and the new node's console history has no login prompt.
         let mut console = Console::open(ceph.platform.hearth("vm console web"))?;
         ceph.write_on(&mut console, "data", "migrated")?;
 
@@ -308,7 +309,7 @@ fn a_guest_migrates_and_fails_over_and_its_old_qemu_cannot_write() -> Result<()>
             "(while :; do date +%s | dd of=/dev/{device} conv=sync,fsync; sleep 0.2; done >/dev/null 2>&1 &)"
         ))?;
         drop(console);
-        // With its fencing agent frozen, nothing but Ceph stops the old guest.
+        // With its node's agent and guard frozen, only Ceph can stop the old guest from writing.
         let old_qemu = ceph.platform.guest(&ceph.field("vm show web", "id")?)?;
         let pid = |role| ceph.platform.pid(&format!("{role}-{second}"));
         let frozen = [pid("agent")?, pid("guard")?];

@@ -1,5 +1,6 @@
-//! `hearth chainfire` on a platform as `hearth up` makes it: every command, a fourth member that comes and goes, a backup
-//! that is put back, and the disaster of docs/guides/chainfire.md: two of three disks are gone.
+//! Tests `hearth chainfire` on a cluster from `hearth up`: every command, adding and removing a fourth
+//! member, restoring a backup, and recovering from the loss of two of three disks as docs/guides/chainfire.md
+//! describes.
 //!
 //! Covers: chainfire-server, chainfire-member, chainfire-core, hearth::chainfire, hearthd::chainfire_tool
 
@@ -15,14 +16,14 @@ const MEMBERS: [&str; 3] = ["chainfire-1", "chainfire-2", "chainfire-3"];
 
 const PASSWORD: &str = "correct horse battery staple\n";
 
-/// Where the fourth member serves clients, and the others.
+/// The client and peer addresses of the fourth member.
 const CLIENT: &str = "127.0.0.1:2395";
 const PEER: &str = "127.0.0.1:2396";
 
-/// How far revisions jump in a restored or recovered cluster, as the guide says.
+/// The amount by which revisions advance in a restored or recovered cluster, according to the guide.
 const JUMP: i64 = 1_000_000;
 
-/// Exit codes, as docs/guides/command-line.md has them.
+/// Exit codes from docs/guides/command-line.md.
 const DEFECT: i32 = 1;
 const BAD_ARGUMENT: i32 = 3;
 const NOT_FOUND: i32 = 4;
@@ -33,8 +34,8 @@ const UNREACHABLE: i32 = 10;
 fn commands_backup_and_two_lost_disks() -> Result<()> {
     Platform::light_scenario(&[store::NEED], |platform| {
         platform.up("--no-first-vm")?;
-        looking(platform).context("looking")?;
-        leadership_history_space(platform).context("leadership, history, space")?;
+        looking(platform).context("read-only commands")?;
+        leadership_history_space(platform).context("maintenance commands")?;
         a_fourth_member(platform).context("a fourth member")?;
         let backup = backup(platform).context("backup")?;
         standalone(platform, &backup).context("a standalone member")?;
@@ -43,7 +44,7 @@ fn commands_backup_and_two_lost_disks() -> Result<()> {
         has_records(platform, &["before"], &["before"]).context("after the recovery")?;
         records(platform, "between")?;
         go_back(platform, &backup).context("restore")?;
-        // Rights and credentials do not go back with the store (docs/guides/identity.md).
+        // Permissions and credentials are not rolled back by a Chainfire restore (docs/guides/identity.md).
         has_records(platform, &[], &["before", "between"]).context("after the restore")
     })
 }
@@ -56,10 +57,10 @@ fn json(platform: &Platform, words: &str) -> Result<Value> {
     chainfire(platform, &format!("{words} -o json"))?.json()
 }
 
-/// It must fail with this exit code, and say this.
+/// Runs a command that must exit with `code` and print all of `said`.
 fn refused(platform: &Platform, words: &str, code: i32, said: &[&str]) -> Result<()> {
     let output = platform.hearth("chainfire").words(words).refused()?;
-    ensure!(output.code == Some(code), "not code {code}: {output}");
+    ensure!(output.code == Some(code), "expected exit code {code}: {output}");
     output.says(said)?;
     Ok(())
 }
@@ -76,7 +77,7 @@ fn leader(status: &Value) -> Result<String> {
     let leading: Vec<&Value> = all.iter().filter(|one| one["role"] == "leader").collect();
     match leading.as_slice() {
         [one] => Ok(one["name"].as_str().context("no name")?.to_owned()),
-        _ => anyhow::bail!("not one leader: {status}"),
+        _ => anyhow::bail!("expected exactly one leader: {status}"),
     }
 }
 
@@ -109,9 +110,9 @@ fn leadership_history_space(platform: &Platform) -> Result<()> {
     let first = leader(&json(platform, "status")?)?;
     let next = MEMBERS.iter().find(|name| **name != first).context("no other")?;
     chainfire(platform, &format!("move-leader {next}"))?.says(&[next, "is now the leader"])?;
-    wait::until_ok("the other one leads", 20, || {
+    wait::until_ok("the leadership has moved", 20, || {
         let now = leader(&json(platform, "status")?)?;
-        ensure!(now == *next, "it is {now}");
+        ensure!(now == *next, "the leader is {now}");
         Ok(())
     })?;
     refused(
@@ -124,12 +125,12 @@ fn leadership_history_space(platform: &Platform) -> Result<()> {
     refused(platform, "compact 1", WRONG_STATE, &["compacted"])?;
     chainfire(platform, "defrag")?.says(&["defragmented"])?;
     chainfire(platform, "alarm disarm")?.says(&["none is active"])?;
-    // What needs stopped members says so.
+    // A command that requires stopped members explains how to stop them.
     refused(platform, "recover", WRONG_STATE, &["hearth down"])?;
     platform.is_healthy(30)
 }
 
-/// A process that ends with the test.
+/// A child process that is killed on drop.
 struct Running(Child);
 
 impl Drop for Running {
@@ -139,15 +140,15 @@ impl Drop for Running {
     }
 }
 
-/// A member that joins the three: the first one's file, with names and ports of its own.
+/// Starts a fourth member. Its configuration is the first member's, with a different name and ports.
 fn start_fourth(platform: &Platform) -> Result<Running> {
     let first = fs::read_to_string(platform.data().join("conf/chainfire-1.toml"))?;
     let (own, members) = first
         .split_once("\n[[chainfire.members]]")
         .context("no members in the file")?;
     let pki = platform.data().join("pki/chainfire-1");
-    let pki = pki.to_str().context("no text")?;
-    // The certificate says `service/chainfire`, which is what every member shows.
+    let pki = pki.to_str().context("the path is not UTF-8")?;
+    // Reuse the first member's certificate: every member presents the same identity, `service/chainfire`.
     let own = own
         .replace("chainfire-1", "chainfire-4")
         .replace(&pki.replace("chainfire-1", "chainfire-4"), pki)
@@ -169,8 +170,9 @@ fn start_fourth(platform: &Platform) -> Result<Running> {
     Ok(Running(child))
 }
 
-/// It is added as a learner, gets the data, gets a vote, and is removed.
+/// Adds a member as a learner, waits for it to catch up, promotes it and removes it.
 fn a_fourth_member(platform: &Platform) -> Result<()> {
+    // The member is added with the wrong peer URL, which `member update` corrects below.
     let wrong = chainfire(platform, "member add https://127.0.0.1:2397 --learner")?;
     wrong.says(&["start its process now", "member promote"])?;
     let list = json(platform, "member list")?;
@@ -192,7 +194,7 @@ fn a_fourth_member(platform: &Platform) -> Result<()> {
         &["retry shortly"],
     )?;
     let mut fourth = start_fourth(platform)?;
-    wait::until_ok("it has caught up", 90, || {
+    wait::until_ok("the learner has caught up", 90, || {
         chainfire(platform, "member promote chainfire-4")?.says(&["to a voting member"])?;
         Ok(())
     })?;
@@ -200,18 +202,18 @@ fn a_fourth_member(platform: &Platform) -> Result<()> {
     let learners = list.as_array().into_iter().flatten();
     let learners = learners.filter(|one| one["learner"] == true).count();
     ensure!(names(&list)?.len() == 4 && learners == 0, "{list}");
-    wait::until_ok("it has heard of its vote", 30, || {
+    wait::until_ok("the new member knows of its promotion", 30, || {
         let status = chainfire(platform, &format!("status --endpoint {CLIENT}"))?;
         status.says(&["chainfire-4", "follower"])?;
         Ok(())
     })?;
 
     chainfire(platform, "member remove chainfire-4")?.says(&["removed", "can be deleted"])?;
-    wait::until_ok("its process ends by itself", 60, || {
+    wait::until_ok("the removed member exits", 60, || {
         let ended = fourth.0.try_wait()?;
         ensure!(
             ended.is_some_and(|status| !status.success()),
-            "it runs: {ended:?}"
+            "the member has not exited with an error: {ended:?}"
         );
         Ok(())
     })?;
@@ -229,7 +231,7 @@ fn backup(platform: &Platform) -> Result<std::path::PathBuf> {
     let file = folder.join("backup");
     let made = platform.hearth("chainfire backup").arg(&file).ok()?;
     made.says(&["revision", "sha256", "members at backup"])?;
-    ensure!(!folder.join("backup.part").exists(), "half a backup is left");
+    ensure!(!folder.join("backup.part").exists(), "a partial backup is left");
     let info = platform
         .hearth("-o json chainfire backup-status")
         .arg(&file)
@@ -267,7 +269,8 @@ fn backup(platform: &Platform) -> Result<std::path::PathBuf> {
     Ok(file)
 }
 
-/// A person, a project and a VM of this name. The VM need not run yet: that it is to run is what must not be lost.
+/// Creates a user, a project and a VM called `name`. The VM need not be running yet, because only its desired
+/// state has to survive.
 fn records(platform: &Platform, name: &str) -> Result<()> {
     platform.hearth(&format!("iam project create {name}")).ok()?;
     platform
@@ -280,7 +283,8 @@ fn records(platform: &Platform, name: &str) -> Result<()> {
         .map(drop)
 }
 
-/// Exactly these VMs and users of what [`records`] makes are there; people can sign in, and new records can be made.
+/// Checks that exactly the given VMs and users from [`records`] exist, that these users can sign in, and that
+/// the VMs run.
 fn has_records(platform: &Platform, expected: &[&str], users: &[&str]) -> Result<()> {
     platform.is_healthy(90)?;
     let vms = platform.json("vm list")?;
@@ -302,7 +306,7 @@ fn has_records(platform: &Platform, expected: &[&str], users: &[&str]) -> Result
     looking(platform)
 }
 
-/// The cluster's data in etcd's format, served by `hearthd` under the name `etcd`.
+/// Exports the cluster's data in etcd's format and serves it from `hearthd`, invoked under the name `etcd`.
 fn standalone(platform: &Platform, backup: &std::path::Path) -> Result<()> {
     let folder = platform.sandbox().path();
     let export = |words: &str| {
@@ -339,7 +343,7 @@ fn standalone(platform: &Platform, backup: &std::path::Path) -> Result<()> {
     )
 }
 
-/// The commands of a chapter of the guide, as far as they are for this machine's cluster.
+/// Returns the commands in the first code block of a chapter of the Chainfire guide.
 fn guided(chapter: &str) -> Result<Vec<String>> {
     let text = fs::read_to_string(root().join("docs/guides/chainfire.md"))?;
     let (_, part) = text
@@ -352,7 +356,8 @@ fn guided(chapter: &str) -> Result<Vec<String>> {
     Ok(lines.filter(|line| !line.is_empty()).map(str::to_owned).collect())
 }
 
-/// Runs such a chapter word for word; what it prints. `FILE` and `DATA` stand for a backup and the data folder.
+/// Runs a chapter's commands verbatim and returns their outputs. `FILE` and `DATA` are replaced by a backup
+/// file and the data directory. `after_down` runs after the first command, which must be `hearth down`.
 fn follow(
     platform: &Platform,
     chapter: &str,
@@ -361,18 +366,25 @@ fn follow(
 ) -> Result<Vec<Output>> {
     let mut after_down = Some(after_down);
     let mut outputs = vec![];
-    let data = platform.data().to_str().context("no text")?.to_owned();
+    let data = platform
+        .data()
+        .to_str()
+        .context("the path is not UTF-8")?
+        .to_owned();
     for line in guided(chapter)? {
         let line = line.replace("FILE", file).replace("DATA", &data);
         let command = match line.strip_prefix("hearth ") {
-            // Nobody sits at a terminal here.
+            // The test has no terminal for the confirmation prompt.
             Some("chainfire recover") => platform.hearth("chainfire recover --yes"),
             Some(words) => platform.hearth(words),
             None => Cmd::new("sh").arg("-c").arg(&line),
         };
         outputs.push(command.ok()?);
         if let Some(after_down) = after_down.take() {
-            ensure!(line == "hearth down", "{chapter} does not begin with it: {line}");
+            ensure!(
+                line == "hearth down",
+                "{chapter} does not begin with `hearth down`: {line}"
+            );
             after_down()?;
         }
     }
@@ -384,7 +396,7 @@ fn two_disks_lost(platform: &Platform) -> Result<()> {
     let old_ids: BTreeSet<String> = ids(&before);
     let outputs = follow(platform, "Two of three disks are lost", "", || {
         refused(platform, "status", UNREACHABLE, &["3 members are not responding"])?;
-        // All data is sound still.
+        // All members' data is still intact, so recovery is refused.
         refused(platform, "recover --yes", WRONG_STATE, &["majority"])?;
         for lost in ["chainfire-1", "chainfire-3"] {
             fs::remove_dir_all(platform.data().join(lost))?;
@@ -413,9 +425,9 @@ fn two_disks_lost(platform: &Platform) -> Result<()> {
     Ok(())
 }
 
-/// Back to the backup, which is older than everything that [`records`] made.
+/// Restores the backup, which predates everything that [`records`] created.
 fn go_back(platform: &Platform, backup: &std::path::Path) -> Result<()> {
-    let file = backup.to_str().context("no text")?;
+    let file = backup.to_str().context("the path is not UTF-8")?;
     let outputs = follow(platform, "Restore", file, || {
         let words = format!("restore {file}");
         refused(

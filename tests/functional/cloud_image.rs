@@ -1,4 +1,4 @@
-//! What people start: a distribution's cloud image with cloud-init, from its import to its second boot.
+//! Runs a distribution's cloud image with cloud-init, from its import to its second boot.
 //!
 //! Covers: plasmavmc-image, plasmavmc-agent::net, hearth::image
 
@@ -10,7 +10,6 @@ use anyhow::{Context, Result, ensure};
 use hearth_tests::guest::Console;
 use hearth_tests::{Cmd, Need, Platform, cloud_image, wait};
 
-/// Longest wait for a boot, in seconds.
 const BOOT_S: u64 = 600;
 
 const USER_DATA: &str = "#cloud-config
@@ -22,7 +21,7 @@ runcmd:
 - echo once >>/var/lib/first-boots
 ";
 
-/// A web server for one folder.
+/// A web server that serves one directory and is killed on drop.
 struct Web(Child);
 
 impl Drop for Web {
@@ -53,7 +52,8 @@ fn debian_13_as_vmdk() -> Result<()> {
     from_the_web_to_its_second_boot("trixie", "debian.vmdk", r#"qemu-img convert -O vmdk "$0" "$1""#)
 }
 
-/// `publish` is a shell command that makes the published `file` (`$1`) from the qcow2 image (`$0`).
+/// Imports the image from a web server and boots it twice. `publish` is a shell command that creates the
+/// published `file` (`$1`) from the qcow2 image (`$0`).
 fn from_the_web_to_its_second_boot(suite: &str, file: &str, publish: &str) -> Result<()> {
     if test_env::requires_full("booting a cloud image") {
         return Ok(());
@@ -63,7 +63,8 @@ fn from_the_web_to_its_second_boot(suite: &str, file: &str, publish: &str) -> Re
         Need::Program("xz", "xz-utils"),
         Need::Program("busybox", "busybox-static"),
     ];
-    // Before the sandbox: its packages come over the machine's network.
+    // Build the image before entering the sandbox, because its packages are downloaded over the host's
+    // network.
     let image = cloud_image(suite)?;
     Platform::scenario(&needs, |platform| {
         platform.up("--no-first-vm")?;
@@ -99,17 +100,17 @@ fn from_the_web_to_its_second_boot(suite: &str, file: &str, publish: &str) -> Re
             .hearth("vm stop web --grace 120 --wait")
             .limit_s(150)
             .ok()?;
-        println!("switched itself off in {:.1?}", begin.elapsed());
-        // Nothing but the guest's own kernel says so.
+        println!("the guest powered off in {:.1?}", begin.elapsed());
+        // Only the guest's kernel prints this, which proves a clean shutdown.
         console.expect("reboot: Power down", 5)?;
         platform.hearth("vm start web --wait").ok()?;
         second_boot(platform, &key).context("second boot")
     })
 }
 
-/// From a web server, with the checksum that its publisher would give.
+/// Imports the image from a web server, first with a wrong checksum and then with the right one.
 fn import(platform: &Platform, image: &Path) -> Result<()> {
-    let folder = image.parent().context("the image is in no folder")?;
+    let folder = image.parent().context("the image has no parent directory")?;
     let _web = Web::start(folder)?;
     let sum = Cmd::new("sha512sum").arg(image).ok()?.stdout;
     let sum = sum.split_whitespace().next().context("no checksum")?;
@@ -135,10 +136,10 @@ fn ssh(platform: &Platform, key: &Path, command: &str) -> Result<Cmd> {
         .limit_s(BOOT_S))
 }
 
-/// Waits until cloud-init is done, and checks that it found no fault with anything.
+/// Waits until cloud-init has finished, and checks that it reported no errors.
 fn cloud_init_is_done(platform: &Platform, key: &Path) -> Result<()> {
     let begin = std::time::Instant::now();
-    wait::until_ok("somebody can sign in", BOOT_S, || {
+    wait::until_ok("an SSH login succeeds", BOOT_S, || {
         ssh(platform, key, "true")?.limit_s(20).ok().map(drop)
     })?;
     println!("SSH after {:.1?}", begin.elapsed());
@@ -164,7 +165,7 @@ fn first_boot(platform: &Platform, key: &Path) -> Result<()> {
     ensure!(run("hostname")? == "web");
     let user_data = platform.hearth("vm exec web -- cat /etc/from-user-data");
     user_data.ok()?.says(&["it came"])?;
-    // The guest agent names the distribution, and so the user.
+    // The guest agent reports the distribution, from which `vm ssh` derives the user name.
     let whoami = "vm ssh web -- -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null -i";
     ensure!(platform.hearth(whoami).arg(key).arg("whoami").ok()?.stdout == "debian\n");
     ensure!(run("cat /etc/from-user-data")? == "it came");
@@ -178,7 +179,7 @@ fn first_boot(platform: &Platform, key: &Path) -> Result<()> {
     Ok(())
 }
 
-/// It is the same machine: nothing of the first boot happens again.
+/// Checks that cloud-init recognizes the same instance and does not repeat its first-boot steps.
 fn second_boot(platform: &Platform, key: &Path) -> Result<()> {
     cloud_init_is_done(platform, key)?;
     let boots = ssh(platform, key, "cat /var/lib/first-boots")?.ok()?.stdout;

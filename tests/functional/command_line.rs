@@ -1,4 +1,4 @@
-//! The CLI on a member's laptop and in scripts.
+//! The CLI as a project member uses it on a laptop, and as scripts use it.
 
 use std::fs;
 
@@ -8,7 +8,7 @@ use serde_json::Value;
 
 const PASSWORD: &str = "a quiet harbour at noon";
 
-/// Needs a cluster without VMs and volumes, and leaves no VM.
+/// Requires a cluster without VMs and volumes, and deletes the VMs that it creates.
 pub(super) fn suits_a_laptop_and_a_script(platform: &Platform) -> Result<()> {
     platform.hearth("project create team").ok()?;
     platform
@@ -40,7 +40,7 @@ pub(super) fn suits_a_laptop_and_a_script(platform: &Platform) -> Result<()> {
         .map(drop)
 }
 
-/// Compares a listing's rows, written as `a b; c d`.
+/// Compares a listing's rows with `expected`, which is written as `a b; c d`.
 fn has_rows(command: Cmd, expected: &str) -> Result<()> {
     let output = command.arg("--no-header").ok()?;
     let rows = Vec::from_iter(
@@ -53,6 +53,7 @@ fn has_rows(command: Cmd, expected: &str) -> Result<()> {
     Ok(())
 }
 
+/// Checks that the CLI exits successfully and silently when its standard output is a closed pipe.
 pub(super) fn closed_pipe(platform: &Platform) -> Result<()> {
     for words in ["completion bash", "context list", "--help"] {
         let (_, writer) = std::io::pipe()?;

@@ -25,7 +25,8 @@ fn has_playwright() -> bool {
     is_installed
 }
 
-/// Runs a scenario of console/tests/main.mjs. `node` has the address of the console and the CLI's environment.
+/// Runs a scenario of console/tests/main.mjs. `node` is a Node.js command whose environment already has the
+/// console's URL and the CLI's settings.
 fn run(node: Cmd, scratch: &Path, scenario: &str, limit_s: u64) -> Result<()> {
     let output = node
         .arg(root().join("console/tests/main.mjs"))
@@ -40,7 +41,7 @@ fn run(node: Cmd, scratch: &Path, scenario: &str, limit_s: u64) -> Result<()> {
     Ok(())
 }
 
-/// Two bridges in the test's namespace. On `lan0`, the test itself is another host.
+/// Creates two bridges in the test's network namespace. On `lan0`, the test itself acts as another host.
 fn add_lan() -> Result<()> {
     for bridge in ["lan0", "lan1"] {
         for words in [format!("add {bridge} type bridge"), format!("set {bridge} up")] {
@@ -123,7 +124,8 @@ fn a_list_of_5000_vms_stays_usable() -> Result<()> {
     })
 }
 
-/// The command and environment with which the browser test runs a script, its further argument, on a machine.
+/// Returns the command and environment with which the browser test runs a script on `machine`. The script is
+/// passed as an additional argument.
 fn shell_of(machine: &Machine) -> Value {
     let shell = machine.shell("eval \"$0\"").into_command();
     let arguments: Vec<_> = shell.get_args().map(OsStr::to_str).collect();

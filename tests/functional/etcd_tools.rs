@@ -1,4 +1,5 @@
-//! Foreign etcd tools against the three members: Debian's `etcdctl` and the Rust crate `etcd-client`.
+//! Runs unmodified etcd clients against a three-member cluster: Debian's `etcdctl` and the Rust crate
+//! `etcd-client`.
 //!
 //! Covers: chainfire-server, chainfire-member, chainfire-core
 
@@ -14,7 +15,8 @@ use serde_json::Value;
 
 #[test]
 fn etcdctl_and_etcd_client_work_unchanged() -> Result<()> {
-    // Built before the sandbox is entered: cargo may need the network. That takes minutes, so only `--full` does it.
+    // Build the client before entering the sandbox, because cargo may need the network. The build takes
+    // minutes, so only `--full` does it.
     let client = if test_env::is_full() { rust_client()? } else { None };
     Platform::scenario(&[store::NEED], |platform| {
         platform.up("--only store --nodes 3")?;
@@ -85,7 +87,7 @@ fn watch() -> Result<()> {
     etcdctl().words("put /tour/w 1").ok()?;
     let from = revision_of("/tour/w")?;
     let mut watch = Running::start(etcdctl().words(&format!("watch --prefix --rev={from} /tour/w")))?;
-    // One change was before the watch began, two come after.
+    // The watch must report the one change from before it started and these two later ones.
     etcdctl().words("put /tour/w 2").ok()?;
     etcdctl().words("del /tour/w").ok()?;
     let lines = watch.lines(8)?;
@@ -113,7 +115,7 @@ fn lease() -> Result<()> {
 
     let short = grant(2)?;
     etcdctl().words(&format!("put /tour/l y --lease={short}")).ok()?;
-    wait::until_ok("an unrenewed lease takes its key along", 15, || {
+    wait::until_ok("the key of an expired lease is deleted", 15, || {
         ensure!(store::keys("/tour/l")?.is_empty(), "the key is still there");
         Ok(())
     })
@@ -142,7 +144,8 @@ fn members() -> Result<()> {
     etcdctl().words("endpoint health").ok().map(drop)
 }
 
-/// Plain text on loopback may read everything and write nothing that a service owns.
+/// An unauthenticated plaintext client on loopback may read everything, but may not write keys that a service
+/// owns.
 fn reserved_prefixes_are_refused() -> Result<()> {
     for key in [
         "/plasmavmc/v1/x",
@@ -156,7 +159,7 @@ fn reserved_prefixes_are_refused() -> Result<()> {
     Ok(())
 }
 
-/// Builds `tests/compat/etcd-client`, which is a workspace of its own (its crate wants protoc).
+/// Builds `tests/compat/etcd-client`, which is a separate workspace because that crate needs protoc.
 fn rust_client() -> Result<Option<std::path::PathBuf>> {
     let found = std::env::var_os("PATH")
         .is_some_and(|path| std::env::split_paths(&path).any(|dir| dir.join("protoc").is_file()));
@@ -169,7 +172,11 @@ fn rust_client() -> Result<Option<std::path::PathBuf>> {
         return Ok(None);
     }
     let own = std::env::current_exe()?;
-    let target = own.ancestors().nth(3).context("no target folder")?.join("compat");
+    let target = own
+        .ancestors()
+        .nth(3)
+        .context("no target directory")?
+        .join("compat");
     Cmd::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
         .words("build --locked --quiet --manifest-path")
         .arg(root().join("tests/compat/etcd-client/Cargo.toml"))
@@ -179,7 +186,7 @@ fn rust_client() -> Result<Option<std::path::PathBuf>> {
     Ok(Some(target.join("debug/etcd-client-tour")))
 }
 
-/// A program that runs on, read line by line.
+/// A background process whose output is read line by line. It is killed on drop.
 struct Running {
     child: Child,
     lines: std::sync::mpsc::Receiver<String>,
@@ -204,7 +211,7 @@ impl Running {
         let mut all = vec![];
         while all.len() < count {
             let line = self.lines.recv_timeout(Duration::from_secs(10));
-            all.push(line.with_context(|| format!("only {all:?}"))?);
+            all.push(line.with_context(|| format!("received only {all:?}"))?);
         }
         Ok(all)
     }

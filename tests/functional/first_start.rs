@@ -1,4 +1,4 @@
-//! The very first `hearth up`, and then the README's first VM in five commands, word for word.
+//! Runs the first `hearth up`, and then the README's "First VM in five commands" verbatim.
 //!
 //! Covers: hearth, hearthd, hearth-node, hearth-macros, hearth-allocator, hearth-service, plasmavmc-client,
 //! plasmavmc-server
@@ -18,7 +18,7 @@ fn one_command_runs_the_main_job_and_the_readme_is_true() -> Result<()> {
     })
 }
 
-/// It ends with a guest at its login, and says where everything is.
+/// The first start must boot a guest to its login prompt and print a summary of addresses and paths.
 fn first_start(platform: &Platform) -> Result<()> {
     let output = platform.up_command("--nodes 1").ok()?;
     output.says(&["hearth-tiny: kernel is up", "hello login:"])?;
@@ -38,7 +38,7 @@ fn first_start(platform: &Platform) -> Result<()> {
             "the summary lacks `{said}`: {output}"
         );
     }
-    // The next start is an ordinary one.
+    // A later start does not show the first VM's boot again.
     let again = platform.up_command("").ok()?;
     ensure!(
         !again.stderr.contains("kernel is up"),
@@ -69,7 +69,7 @@ fn readme(platform: &Platform) -> Result<()> {
             output.says(&["tiny"])?;
         } else if words.starts_with("dig") {
             let address = platform.address("web")?.to_string();
-            ensure!(output.stdout.trim() == address, "it is {address}: {output}");
+            ensure!(output.stdout.trim() == address, "expected {address}: {output}");
         }
     }
     leaks::no_name("web")

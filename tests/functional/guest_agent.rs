@@ -1,4 +1,4 @@
-//! Debian's qemu-guest-agent in the tiny guest, boot failures, and metrics, through the command line.
+//! Tests Debian's qemu-guest-agent in the tiny guest, boot failure reports and metrics through the CLI.
 //!
 //! Covers: plasmavmc-agent::guest, plasmavmc-hypervisor::guest_agent, plasmavmc-vms::guest, hearth::guest
 
@@ -12,7 +12,7 @@ use serde_json::Value;
 
 const PROMETHEUS: Need = Need::Program("/usr/bin/python3", "python3-prometheus-client");
 
-/// Prints each sample's name and VM, with Prometheus's own strict parser.
+/// Python script that parses metrics with Prometheus's strict parser, and prints each sample's name and VM.
 const PARSE: &str = "
 import sys
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as parse
@@ -31,7 +31,7 @@ fn in_web(platform: &Platform, script: &str) -> Result<String> {
     Ok(shell(platform, "web", "", script).ok()?.stdout.trim().to_owned())
 }
 
-/// The quick checks, for a VM that another test has booted.
+/// Runs the quick checks on a VM that another test has booted.
 pub(crate) fn basics(platform: &Platform, vm: &str) -> Result<()> {
     let shown = platform.json(&format!("vm start {vm} --wait-for guest"))?;
     let address = format!("\"{}/", platform.address(vm)?);
@@ -53,7 +53,7 @@ pub(crate) fn basics(platform: &Platform, vm: &str) -> Result<()> {
         "{ran:?}"
     );
     copies(platform, vm, 300_000)?;
-    wait::until_ok("the VM has a history", 120, || {
+    wait::until_ok("the VM has a metrics history", 120, || {
         let history = platform.json(&format!("vm metrics {vm}"))?;
         let measured =
             |point: &Value| point["cpus_used"].is_f64() && point["memory_used_bytes"].as_f64() > Some(1e6);
@@ -67,6 +67,7 @@ pub(crate) fn basics(platform: &Platform, vm: &str) -> Result<()> {
     })
 }
 
+/// Copies a file of `bytes` bytes to the guest and back, and compares its contents and mode.
 fn copies(platform: &Platform, vm: &str, bytes: u32) -> Result<()> {
     let [original, copy] = ["a b'$x.bin", "copy"].map(|name| platform.sandbox().path().join(name));
     let contents = Vec::from_iter((0..bytes).map(|at| (at.wrapping_mul(2_654_435_761) >> 24) as u8));
@@ -129,7 +130,7 @@ fn a_guest_agent_through_pauses_crashes_and_a_migration() -> Result<()> {
         files(platform).context("files")?;
         commands(platform).context("commands")?;
         prometheus(platform).context("Prometheus")?;
-        // For the later steps: the login prompt does not migrate with the guest.
+        // Log in now for the later steps, because the login prompt does not migrate with the guest.
         Console::open(platform.hearth("vm console web"))?.log_in("web")?;
         clock_and_migration(platform).context("clock and migration")?;
         snapshot(platform, "frozen", true).context("a snapshot")?;
@@ -273,7 +274,7 @@ fn snapshot(platform: &Platform, name: &str, is_consistent: bool) -> Result<()> 
 }
 
 fn thawed_after_a_crash(platform: &Platform) -> Result<()> {
-    // The state in which a crash between freeze and thaw leaves the guest and its agent.
+    // Reproduce the state in which a crash between freeze and thaw leaves the guest and its agent.
     let mut console = Console::open(platform.hearth("vm console web"))?;
     console.run(
         "fsfreeze --freeze /data; touch /run/qga.state.isfrozen; kill -9 $(pidof ld-linux-x86-64.so.2)",
@@ -326,7 +327,7 @@ fn a_guest_with_nothing_to_boot_says_so() -> Result<()> {
             let start = platform.hearth(&format!("vm start {firmware} --wait"));
             start.ok()?.says(&["warning", "no bootable device"])?;
         }
-        // The next agent process finds it out again.
+        // A restarted node agent must detect the boot failure again.
         send(platform.pid("agent-node01")?, Signal::SIGKILL);
         for name in ["bios", "uefi"] {
             wait::until_ok("the failure is reported", 120, || {

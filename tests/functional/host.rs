@@ -1,4 +1,4 @@
-//! Hearth on its host: the guests' range, what `down` undoes, and what `reset` deletes.
+//! Hearth's effects on its host: the guest address range, what `down` undoes, and what `reset` deletes.
 //!
 //! Covers: plasmavmc-agent::net, hearth::down, hearth::reset, hearth::guest_network
 
@@ -8,7 +8,7 @@ use anyhow::{Result, ensure};
 use hearth_tests::machines::{Machine, Machines};
 use hearth_tests::{guest::Console, light_image, wait};
 
-/// Everything of the host's network that Hearth may change.
+/// Returns a dump of all host network settings that Hearth may change.
 fn network(machine: &Machine) -> Result<String> {
     let script = "ip -4 -o address; ip -o link | cut -d: -f2; ip -4 route show table all; ip rule; nft list ruleset
                   cd /proc/sys/net/ipv4 && grep . ip_forward conf/*/forwarding conf/*/proxy_arp neigh/*/proxy_delay";
@@ -64,8 +64,8 @@ fn down_and_reset_leave_the_host_as_it_was_found() -> Result<()> {
             })?;
         }
         host.hearth("down --guest-timeout 1").ok()?;
-        let left = network(host)?;
-        ensure!(left == found, "before:\n{found}\nafter:\n{left}");
+        let final_state = network(host)?;
+        ensure!(final_state == found, "before:\n{found}\nafter:\n{final_state}");
 
         host.hearth("reset")
             .refused()?
@@ -73,11 +73,11 @@ fn down_and_reset_leave_the_host_as_it_was_found() -> Result<()> {
         let notes = host.data().join("agent-notes");
         fs::write(&notes, "not Hearth's")?;
         host.hearth("reset --yes").ok()?.says(&["agent-notes"])?;
-        let left: Vec<_> = fs::read_dir(host.data())?
+        let remaining_files: Vec<_> = fs::read_dir(host.data())?
             .flatten()
             .map(|entry| entry.path())
             .collect();
-        ensure!(left == [notes], "{left:?}");
+        ensure!(remaining_files == [notes], "{remaining_files:?}");
         ensure!(!host.data().with_file_name("config.toml").exists());
         Ok(())
     })

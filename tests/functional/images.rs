@@ -1,4 +1,5 @@
-//! `hearth image`: a well-known name from a local mirror, and who can see what was imported.
+//! Tests `hearth image`: importing a well-known image from a local mirror, and the visibility of images
+//! across projects.
 
 use std::fs;
 use std::process::{Child, Stdio};
@@ -11,6 +12,7 @@ pub(super) const NEED: Need = Need::Program("busybox", "busybox-static");
 const MIRROR: &str = "http://127.0.0.1:8000";
 const FILE: &str = "ubuntu-24.04-server-cloudimg-amd64.img";
 
+/// The mirror's web server, which is killed on drop.
 struct Mirror(Child);
 
 impl Drop for Mirror {
@@ -20,7 +22,7 @@ impl Drop for Mirror {
     }
 }
 
-/// Needs a cluster whose only public image is `tiny`.
+/// Requires a cluster whose only public image is `tiny`.
 pub(super) fn come_from_a_mirror_and_stay_in_their_project(platform: &Platform) -> Result<()> {
     from_a_mirror(platform).context("a well-known name")?;
     visibility(platform).context("visibility")
@@ -80,7 +82,8 @@ fn visibility(platform: &Platform) -> Result<()> {
             .filter_map(|image| Some(image["name"].as_str()?.to_owned()))
             .collect())
     };
-    // The restore as the guide gives it, typed by the cluster's administrator.
+    // The cluster administrator restores a disk by importing it, as the guide describes. The image must stay
+    // private.
     let restore = platform.hearth("image import").arg(platform.image());
     restore.words("--name web-restored").ok()?;
     ensure!(seen_by_other()? == ["tiny"]);

@@ -67,7 +67,8 @@ fn a_system_installs_itself_from_an_iso_and_keeps_its_firmware_state() -> Result
         shows(&mut console, &read_cd(1), "a driver")?;
         drop(console);
 
-        // Never resumed on its last node, the guest must find its state there all the same.
+        // The guest is never resumed on the target node, but its UEFI and TPM state must be there when it
+        // restarts.
         for command in ["pause pc", "migrate pc", "stop pc --force", "start pc"] {
             platform
                 .hearth(&format!("vm {command} --wait"))
@@ -79,11 +80,11 @@ fn a_system_installs_itself_from_an_iso_and_keeps_its_firmware_state() -> Result
         shows(&mut console, "marker read", MARKED).context("after a stop and a start")?;
         drop(console);
 
-        // swtpm does not outlive a QEMU that crashes.
+        // swtpm must not outlive a QEMU that crashes.
         let id = platform.vm("pc")?["id"].as_str().context("no id")?.to_owned();
         let crashed = platform.guest(&id)?;
         send(crashed, Signal::SIGKILL);
-        wait::until_ok("a new QEMU", 120, || {
+        wait::until_ok("a new QEMU has started", 120, || {
             ensure!(platform.guest(&id)? != crashed);
             Ok(())
         })?;
@@ -121,7 +122,9 @@ fn changes_cds(platform: &Platform, console: &mut Console) -> Result<()> {
     platform
         .hearth("vm cdrom insert pc drivers --drive 2 --wait")
         .ok()?;
-    wait::until_ok("the new CD", 60, || shows(console, &read_cd(1), "a driver"))?;
+    wait::until_ok("the guest reads the new CD", 60, || {
+        shows(console, &read_cd(1), "a driver")
+    })?;
     for image in ["installer", "drivers"] {
         let delete = platform.hearth(&format!("image delete {image}"));
         delete.refused()?.says(&["in use by VM `pc`"])?;

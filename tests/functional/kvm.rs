@@ -1,4 +1,5 @@
-//! A compute node with real KVM, vhost-net and cgroups. It is an emulated machine, so the test's host needs none of them.
+//! Tests a compute node with real KVM, vhost-net and cgroups. The node is an emulated machine, so the test's
+//! host needs none of them.
 //!
 //! Covers: plasmavmc-hypervisor::kvm, plasmavmc-agent::capacity
 
@@ -15,9 +16,9 @@ use self::node::Node;
 use super::machines::token;
 use super::suspend::sleeper_is_woken;
 
-/// The limit of each step. A guest of an emulated KVM boots in a minute or two.
+/// Timeout of each step. A guest under emulated KVM takes a minute or two to boot.
 const LIMIT_S: u64 = 600;
-/// Each request takes the node's only CPU from the guest that is waited for.
+/// The interval is long because each request takes the node's only CPU away from the booting guest.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 #[test]
@@ -73,7 +74,8 @@ fn joins(control: &Machine, node: &mut Node) -> Result<()> {
     })
 }
 
-/// The preset has 4 GiB, whose default room for hot-plug does not fit the node's 36 address bits.
+/// The preset has 4 GiB of memory, for which the default hot-plug range does not fit into the node's 36
+/// address bits.
 fn runs_the_windows_preset(machines: &Machines, node: &mut Node) -> Result<()> {
     let control = machines.get(1)?;
     // The outer QEMU 7.2 can abort while a nested guest runs OVMF.
@@ -102,7 +104,7 @@ fn boots(control: &Machine, options: &str) -> Result<()> {
         .hearth("vm create web --image tiny --memory 256MiB --max-memory 1GiB --wait-for running")
         .words(options)
         .ok()?;
-    wait::until_ok("the guest's boot", LIMIT_S, || {
+    wait::until_ok("the guest has booted", LIMIT_S, || {
         let output = control
             .hearth("vm exec web -- sh -c")
             .arg("ip route | grep default")
@@ -131,7 +133,7 @@ fn is_confined(node: &mut Node) -> Result<()> {
         "{files}"
     );
     let user: u32 = in_qemu_process(node, "grep ^Uid status | cut -f 2")?.parse()?;
-    ensure!(user >= 0x7000_0000, "it runs as user {user}");
+    ensure!(user >= 0x7000_0000, "QEMU runs as user {user}");
     has_limits(node, 1, 256)
 }
 
@@ -161,7 +163,7 @@ fn grows(control: &Machine, node: &mut Node) -> Result<()> {
     Ok(())
 }
 
-/// Compares the cgroup that QEMU is in with the limits of `docs/guides/hosts.md`.
+/// Compares QEMU's cgroup limits with those in `docs/guides/hosts.md`.
 fn has_limits(node: &mut Node, vcpus: u64, memory_mib: u64) -> Result<()> {
     let found = in_qemu_process(
         node,
@@ -173,14 +175,15 @@ fn has_limits(node: &mut Node, vcpus: u64, memory_mib: u64) -> Result<()> {
     Ok(())
 }
 
-/// Runs a script in the `/proc` directory of the node's only guest.
+/// Runs a script in the `/proc` directory of the node's only QEMU process.
 fn in_qemu_process(node: &mut Node, script: &str) -> Result<String> {
     node.run(&format!(
         "cd /proc/$(cat $HEARTH_DATA_DIR/agent-*/vms/*/qemu.pid); {script}"
     ))
 }
 
-/// Waits for the output, because the guest notices hotplug later. A failing command is not repeated.
+/// Repeats `script` in the guest until it prints `expected`, because the guest notices hot-plug with a delay.
+/// A failing command is not repeated.
 fn guest_prints(control: &Machine, script: &str, expected: &str) -> Result<()> {
     wait::until(&format!("`{script}` in the guest"), LIMIT_S, || {
         match control.hearth("vm exec web -- sh -ec").arg(script).ok() {

@@ -1,4 +1,5 @@
-//! One VM through its whole life, with the same bytes at the end.
+//! Takes one VM through its whole life cycle (resize, snapshot, rollback, clone, backup and restore) and
+//! checks that its data stays intact.
 //!
 //! Covers: plasmavmc-agent::vm, plasmavmc-agent::console, plasmavmc-hypervisor::kvm, plasmavmc-vms::power_actions,
 //! plasmavmc-store::power, hearth::vm
@@ -26,7 +27,8 @@ fn a_debian_guest() -> Result<()> {
     if test_env::requires_full("booting a cloud image") {
         return Ok(());
     }
-    // Before the sandbox: its packages come over the machine's network.
+    // Build the image before entering the sandbox, because its packages are downloaded over the host's
+    // network.
     let image = cloud_image("bookworm")?;
     Platform::scenario(&[store::NEED], |platform| {
         platform.up("--no-first-vm --nodes 1")?;
@@ -48,7 +50,7 @@ struct Life<'a> {
     platform: &'a Platform,
     /// A directory on the guest's root disk.
     directory: &'a str,
-    /// The longest wait for any step, in seconds.
+    /// Timeout of each step, in seconds.
     limit_s: u64,
 }
 
@@ -70,6 +72,7 @@ impl Life<'_> {
         exec::eventually(self.platform, vm, &script, expected, self.limit_s)
     }
 
+    /// Waits for `vm` to boot, and compares its file `precious` with `expected`.
     fn holds(&self, vm: &str, expected: &[u8]) -> Result<()> {
         self.platform.settled(vm, "running", self.limit_s)?;
         // One command that waits for the boot is cheaper than many that fail.
@@ -109,9 +112,9 @@ fn whole_life(platform: &Platform, guest: &str, directory: &str, limit_s: u64) -
     life.eventually("web", "cat /sys/block/vda/size", &sectors)?;
     ensure!(platform.guest(&id(&web)?)? == qemu, "the guest was restarted");
 
-    // `vm cp` needs more than one chunk of 256 KiB for the file.
+    // The file must be larger than one 256 KiB chunk of `vm cp`.
     let word_count: u32 = test_env::size(75_000, 300_000);
-    // Not synced: the snapshot's freeze must do that.
+    // The file is deliberately not synced in the guest: the snapshot's file system freeze must flush it.
     let precious: Vec<u8> = (0..word_count)
         .flat_map(|n| n.wrapping_mul(2_654_435_761).to_le_bytes())
         .collect();

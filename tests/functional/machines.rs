@@ -1,4 +1,5 @@
-//! Three machines become one cluster by the commands of the README, and the cluster outlives the loss of any of them.
+//! Joins three machines into one cluster with the README's commands, and checks that the cluster survives the
+//! loss of a machine.
 //!
 //! Covers: kindling-server, kindling-client, hearth-node, hearth::join, hearth::node
 
@@ -17,7 +18,7 @@ use serde_json::Value;
 
 use super::disasters::sign_in;
 
-/// How many try to use one token.
+/// Number of concurrent joins that compete for one token.
 const RACERS: usize = 20;
 
 #[test]
@@ -38,18 +39,20 @@ fn three_machines_are_one_cluster_and_any_may_be_lost() -> Result<()> {
         first
             .hearth(&format!("up --no-first-vm --address {}", first.address))
             .ok()?;
-        // It joins while the first machine is the whole control plane, and must outlive that machine.
+        // The worker joins while the first machine is the only control-plane node, and must survive the loss
+        // of that machine.
         let worker = machines.get(4)?;
         compute_only::join(first, worker, "worker")?;
         let token = token(first, "")?;
         second
             .hearth(&format!("join {} --token {token}", first.address))
             .ok()?;
-        // As after a `join` that was cut off: `up` goes on with it, and people can sign in there later.
+        // Simulate an interrupted `join`: `up` must complete it, so that users can sign in on this machine
+        // later.
         fs::remove_file(second.data().with_file_name("config.toml"))?;
         second.hearth("up").ok()?;
-        refusals(first, third, &token).context("tokens that are no good")?;
-        let third_data = race(machines, first, third).context("many with one token")?;
+        refusals(first, third, &token).context("invalid tokens")?;
+        let third_data = race(machines, first, third).context("concurrent joins with one token")?;
         is_one_store(first, third).context("three voters")?;
         is_one_database(first).context("the database on three machines")?;
         guest_elsewhere(first).context("a guest on another machine")?;
@@ -65,7 +68,7 @@ fn three_machines_are_one_cluster_and_any_may_be_lost() -> Result<()> {
     })
 }
 
-/// `hearth node token create` prints one line and nothing else.
+/// Creates a join token, and checks that the command prints only the token, on one line.
 pub(crate) fn token(at: &Machine, words: &str) -> Result<String> {
     let output = at.done(&format!("node token create {words}"))?;
     let line = output.stdout.trim();
@@ -79,7 +82,7 @@ fn refusals(first: &Machine, third: &Machine, used: &str) -> Result<()> {
         let output = third
             .hearth_in(&data, &format!("join {} --token {token}", first.address))
             .refused();
-        // What was made for one token is of no use with another.
+        // The data directory that was created for one token cannot be reused with another.
         let _ = fs::remove_dir_all(data);
         output
     };
@@ -98,7 +101,8 @@ fn refusals(first: &Machine, third: &Machine, used: &str) -> Result<()> {
     join(&fresh)?.says(&["unknown join token"]).map(drop)
 }
 
-/// One of many gets in, and becomes the third machine; the others get nothing.
+/// Starts many joins with one token. Exactly one may succeed and become the third machine, and the others
+/// must get no certificates. Returns the winner's data directory.
 fn race(machines: &Machines, first: &Machine, third: &Machine) -> Result<PathBuf> {
     let token = token(first, "--name node03")?;
     let secret = token.split('.').nth(1).context("no secret")?;
@@ -118,15 +122,15 @@ fn race(machines: &Machines, first: &Machine, third: &Machine) -> Result<PathBuf
             .spawn()?;
         racers.push((number, child));
     }
-    // Whoever has got as far as to ask does not show the token any more.
-    wait::until("somebody has certificates", 120, || {
+    // By the time a join sends its request, it has removed the token from its command line.
+    wait::until("a join has received certificates", 120, || {
         Ok((0..RACERS)
             .any(|number| folder(number).join("pki/aegis.crt").exists())
             .then_some(()))
     })?;
     let mut winners = vec![];
     for (number, mut child) in racers {
-        let ended = wait::until("a racer has ended", 240, || Ok(child.try_wait()?))?;
+        let ended = wait::until("a join has exited", 240, || Ok(child.try_wait()?))?;
         if ended.success() {
             winners.push(folder(number));
         }
@@ -151,13 +155,13 @@ fn race(machines: &Machines, first: &Machine, third: &Machine) -> Result<PathBuf
     }
     ensure!(
         winners.len() == 1 && served == 1,
-        "{winners:?} got in, {served} have certificates"
+        "{winners:?} joined, {served} have certificates"
     );
     no_secret_lies_about(machines, &token)?;
-    winners.pop().context("nobody got in")
+    winners.pop().context("no join succeeded")
 }
 
-/// The token's secret is in no file of any machine.
+/// Checks that no file on any machine contains the token's secret.
 fn no_secret_lies_about(machines: &Machines, token: &str) -> Result<()> {
     let secret = token.split('.').nth(1).context("no secret")?;
     let found = Cmd::new("grep")
@@ -165,17 +169,17 @@ fn no_secret_lies_about(machines: &Machines, token: &str) -> Result<()> {
         .arg(secret)
         .arg(machines.path())
         .run()?;
-    ensure!(found.stdout.is_empty(), "the token lies in {}", found.stdout);
+    ensure!(found.stdout.is_empty(), "the token is stored in {}", found.stdout);
     Ok(())
 }
 
-/// `etcdctl` on a machine, at its own member.
+/// Builds an `etcdctl` command that connects to the machine's own Chainfire member.
 fn etcdctl(at: &Machine, words: &str) -> Cmd {
     at.run("etcdctl").env("ETCDCTL_API", "3").words(words)
 }
 
 fn is_one_store(first: &Machine, third: &Machine) -> Result<()> {
-    wait::until_ok("all three vote", 60, || {
+    wait::until_ok("all three members vote", 60, || {
         let members = etcdctl(first, "member list -w json").ok()?.json()?;
         let members = members["members"].as_array().context("no members")?;
         let vote = members.iter().all(|member| member["isLearner"] != true);
@@ -192,9 +196,9 @@ fn write_is_read(writer: &Machine, reader: &Machine, value: &str) -> Result<()> 
     Ok(())
 }
 
-/// Every region has a replica on each machine.
+/// Waits until every FlareDB region has a replica on each machine, and creates a database.
 fn is_one_database(at: &Machine) -> Result<()> {
-    wait::until_ok("everything is there three times", 180, || {
+    wait::until_ok("every region has three replicas", 180, || {
         let status = at.hearth("-o json db status").ok()?.json()?;
         let regions = status["regions"].as_array().context("no regions")?;
         let full = |region: &&Value| {
@@ -215,13 +219,13 @@ fn is_one_database(at: &Machine) -> Result<()> {
 
 fn guest_elsewhere(first: &Machine) -> Result<()> {
     first.done("node label node02 place=second")?;
-    // Under a key the same request may be repeated.
+    // The idempotency key makes it safe to retry the request.
     first.done(
         "--idempotency-key web vm create web --image tiny --memory 96MiB --node-label place=second --wait",
     )?;
     let vm = first.done("-o json vm show web")?.json()?;
     ensure!(vm["node"] == "node02", "{vm}");
-    // Its agent is connected to the server of its own machine.
+    // The console must work across servers: the VM's agent is connected to the server on its own machine.
     hearth_tests::guest::Console::open(first.hearth("vm console web"))?.log_in("web")?;
     let address = vm["address"].as_str().context("no address")?;
     if !address.starts_with("10.77.") {
@@ -231,7 +235,7 @@ fn guest_elsewhere(first: &Machine) -> Result<()> {
     wait::until_ok("the guest is reached from the first machine", 240, || {
         first.run("ping").words("-c 1 -W 2").arg(address).ok().map(drop)
     })?;
-    wait::until_ok("its name is known on the first machine", 120, || {
+    wait::until_ok("the guest's name resolves on the first machine", 120, || {
         let answer = first
             .run("dig")
             .words("@127.0.0.1 -p 5300 +short web.default.hearth.internal")
@@ -241,7 +245,7 @@ fn guest_elsewhere(first: &Machine) -> Result<()> {
     })
 }
 
-/// Store, names, sign-in and virtual machines, asked on the machines that are left.
+/// Checks that Chainfire, FlareDB, sign-in and VMs still work on the remaining machines.
 fn goes_on(machines: &Machines, second: &Machine, third: &Machine, third_data: &Path) -> Result<()> {
     second.wait_for_failover()?;
     write_is_read(second, third, "second")?;
@@ -251,7 +255,7 @@ fn goes_on(machines: &Machines, second: &Machine, third: &Machine, third_data: &
         let lost = stores
             .iter()
             .find(|store| store["heard_s"].as_u64().is_none_or(|s| s > 5));
-        let lost = lost.context("nobody is missed yet")?["store"].clone();
+        let lost = lost.context("no store is reported as lost yet")?["store"].clone();
         let regions = status["regions"].as_array().context("no regions")?;
         let led = regions
             .iter()
@@ -271,9 +275,10 @@ fn goes_on(machines: &Machines, second: &Machine, third: &Machine, third_data: &
     })
 }
 
-/// It has learned of the control-plane nodes that joined after it, and of the removal.
+/// Checks that the worker has learned of the control-plane nodes that joined after it, and of the first
+/// machine's removal.
 fn worker_goes_on(first: &Machine, second: &Machine, worker: &Machine) -> Result<()> {
-    wait::until_ok("it works with the other two", 120, || {
+    wait::until_ok("the worker uses the two remaining machines", 120, || {
         worker.hearth("status --local").ok()?;
         let node = second.hearth("-o json node show worker").ok()?.json()?;
         ensure!(node["state"] == "ready", "{node}");
@@ -288,7 +293,8 @@ fn worker_goes_on(first: &Machine, second: &Machine, worker: &Machine) -> Result
     })
 }
 
-/// Its certificates open no door any more, and the store has two members that both vote.
+/// Removes the first machine, and checks that its certificates are refused and that the two remaining
+/// Chainfire members accept writes.
 fn removed(first: &Machine, second: &Machine) -> Result<()> {
     let pki = first.data().join("pki");
     let ask = || {
@@ -308,7 +314,7 @@ fn removed(first: &Machine, second: &Machine) -> Result<()> {
     second.done("node remove node01")?;
     let nodes = second.done("node list")?;
     ensure!(!nodes.stdout.contains("node01"), "{nodes}");
-    wait::until_ok("its certificates are refused", 60, || {
+    wait::until_ok("the removed machine's certificates are refused", 60, || {
         let after = ask()?;
         ensure!(after.code != Some(0), "{after}");
         Ok(())

@@ -1,4 +1,4 @@
-//! The main job: three VMs on three nodes, from `hearth up` to nothing left.
+//! Hearth's main use case: three VMs on three nodes, from `hearth up` to their deletion without leaks.
 //!
 //! Covers: plasmavmc-agent, plasmavmc-hypervisor, plasmavmc-core, plasmavmc-store, plasmavmc-vms, plasmavmc-hub,
 //! plasmavmc-client, plasmavmc-dns, flashdns-nameserver, flashdns-core, flaredb-metrics, hearth::vm, hearth::metrics
@@ -12,7 +12,7 @@ use hearth_tests::{Need, Platform, leaks, store, wait};
 
 const NAMES: [&str; 3] = ["one", "two", "three"];
 
-/// The guests that run Linux. The others only run.
+/// Returns the guests that boot Linux. The others run the minimal `light` image.
 fn linux_guests() -> &'static [&'static str] {
     &NAMES[..test_env::size(1, NAMES.len())]
 }
@@ -43,7 +43,7 @@ fn three_vms_from_up_to_nothing_left() -> Result<()> {
 }
 
 fn create(platform: &Platform) -> Result<()> {
-    // All three are asked for before any is waited for: they boot side by side.
+    // Request all three VMs before waiting for any, so that they boot in parallel.
     for name in NAMES {
         let image = if linux_guests().contains(&name) {
             "tiny"
@@ -64,7 +64,7 @@ fn create(platform: &Platform) -> Result<()> {
         let vm = platform.vm(name)?;
         nodes.insert(vm["node"].as_str().context("no node")?.to_owned());
         platform.guest(vm["id"].as_str().context("no id")?)?;
-        wait::until_ok("its name resolves", 30, || {
+        wait::until_ok("the VM's name resolves", 30, || {
             names_resolve(name, platform.address(name)?)
         })?;
     }
@@ -78,13 +78,14 @@ fn login_name_and_network(platform: &Platform, name: &str) -> Result<()> {
     let mut console = Console::open(platform.hearth(&format!("vm console {name}")))?;
     console.log_in(name)?;
     ensure!(console.run("echo $((6 * 7)) from $(hostname)")? == format!("42 from {name}"));
-    // As cloud-init in a distribution's image finds its settings: the firmware's tables say where they are.
+    // Fetch the metadata as cloud-init does in a distribution's image: from the URL in the SMBIOS tables.
     let settings = console.run("wget -qO- $(cut -d= -f4 /sys/class/dmi/id/product_serial)meta-data")?;
     ensure!(
         settings.contains(&format!("local-hostname: \"{name}\"")),
         "{settings}"
     );
-    // As CirrOS and FreeBSD find theirs: on a drive labelled `cidata`, which takes no name from volumes.
+    // Read the metadata as CirrOS and FreeBSD do: from a drive labelled `cidata`. That drive must not take a
+    // `vd*` device name from the volumes.
     let drive = console.run(
         "until [ -e /dev/sr0 ]; do sleep 0.1; done; mount -t iso9660 -o ro /dev/sr0 /run/seed; \
          cat /run/seed/meta-data; ls /sys/block",
@@ -95,7 +96,7 @@ fn login_name_and_network(platform: &Platform, name: &str) -> Result<()> {
     );
     let address = platform.address(name)?;
     names_resolve(name, address)?;
-    // A sandbox is entered as root: the network must be the routed one.
+    // The sandbox runs as root, so the guest must be on the routed network.
     ensure!(
         address.to_string().starts_with("10.77."),
         "{address} is not routed"
@@ -126,7 +127,10 @@ fn stop(platform: &Platform) -> Result<()> {
         "{}",
         platform.vm("one")?
     );
-    ensure!(!hearth_tests::is_running(first), "QEMU of a stopped VM runs on");
+    ensure!(
+        !hearth_tests::is_running(first),
+        "QEMU of a stopped VM is still running"
+    );
     leaks::no_name("one")
 }
 
@@ -134,14 +138,15 @@ fn start(platform: &Platform) -> Result<()> {
     platform.hearth("vm start one --wait").ok()?;
     let mut console = Console::open(platform.hearth("vm console one"))?;
     console.log_in("one")?;
-    // A graceful stop wrote the guest's disk out, and the disk was kept.
+    // The boot counter shows that the graceful stop flushed the guest's disk and that the disk was preserved.
     let boots = console
         .run("for i in 1 2 3 4 5 6 7 8; do [ -e /data/boots ] && break; sleep 1; done; cat /data/boots")?;
     ensure!(boots == "2", "the guest counts {boots} boots of its disk");
     names_resolve("one", platform.address("one")?)
 }
 
-/// The processes that are there for longer than a moment: agents run small programs now and then.
+/// Returns the processes that live for at least a second. This excludes the short helper programs that agents
+/// run.
 fn lasting(platform: &Platform) -> Vec<(u32, String)> {
     let mut all = platform.sandbox().processes();
     std::thread::sleep(std::time::Duration::from_secs(1));
@@ -150,9 +155,9 @@ fn lasting(platform: &Platform) -> Vec<(u32, String)> {
     all
 }
 
-/// What the services measure is kept, by a recorder that nobody waits for.
+/// Checks that the services' metrics are stored. The recorder runs in the background, so this has to poll.
 fn metrics(platform: &Platform) -> Result<()> {
-    wait::until_ok("metrics are kept", 90, || {
+    wait::until_ok("metrics are recorded", 90, || {
         let shown = platform.hearth("metrics chainfire_has_leader").ok()?;
         shown
             .says(&["process=\"chainfire-1\"", "process=\"chainfire-3\""])

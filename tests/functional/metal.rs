@@ -1,5 +1,5 @@
-//! A machine with blank disks starts from the network, is found, approved and installed, starts from its disk, and is a node
-//! of the cluster.
+//! A machine with blank disks boots from the network, is discovered, approved and installed, boots from its
+//! disk, and joins the cluster.
 //!
 //! Covers: kindling-installer, kindling-server::metal, kindling-client, hearth::metal, hearth::metal_layout
 
@@ -14,7 +14,7 @@ fn a_blank_machine_becomes_a_node() -> Result<()> {
     if test_env::requires_full("installing an emulated machine") {
         return Ok(());
     }
-    // First: it fetches packages, and the sandbox has no way out.
+    // Build the image first, because that downloads packages and the sandbox has no external network.
     let files = metal_image()?;
     Machines::scenario(1, &[metal::NEED], |machines| {
         let first = machines.get(1)?;
@@ -44,7 +44,7 @@ fn becomes_a_node(machines: &Machines, first: &Machine, metal: &Metal) -> Result
     taken.refused()?.says(&["in the cluster already"])?;
     ensure!(
         metal.is_untouched("DISK7")?,
-        "it was written to before anybody approved it"
+        "the disk was written to before the approval"
     );
 
     first.done(&format!(
@@ -58,7 +58,7 @@ fn becomes_a_node(machines: &Machines, first: &Machine, metal: &Metal) -> Result
         "the disk that was not approved was written to"
     );
     metal.until_says("hearth: node07 runs")?;
-    metal.until("it is a place for guests", || {
+    metal.until("the node is ready", || {
         Ok(first.done("-o json node show node07")?.json()?["state"] == "ready")
     })?;
     let joined = metal.shown(first)?;
@@ -75,14 +75,14 @@ fn becomes_a_node(machines: &Machines, first: &Machine, metal: &Metal) -> Result
     no_token_lies_about(machines)
 }
 
-/// Neither the logs and files of the first machine nor the new one's console show a token.
+/// Checks that no join token appears in the first machine's logs and files, or on the new machine's console.
 fn no_token_lies_about(machines: &Machines) -> Result<()> {
     let found = Cmd::new("grep")
         .words("--recursive --text --only-matching --extended-regexp --devices=skip --exclude=*.raw -e")
         .arg("node07\\.[A-Za-z0-9_-]{22}\\.")
         .arg(machines.path())
         .run()?;
-    ensure!(found.stdout.is_empty(), "the token lies in {}", found.stdout);
+    ensure!(found.stdout.is_empty(), "the token is stored in {}", found.stdout);
     Ok(())
 }
 
@@ -91,7 +91,7 @@ fn the_readmes_commands_work_on_the_installed_system() -> Result<()> {
     if test_env::requires_full("a bare-metal system with all host programs") {
         return Ok(());
     }
-    // Not in /tmp, where Hearth refuses backups.
+    // Avoid /tmp, because Hearth refuses to store backups there.
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR"))?;
     let build = Cmd::new(root().join("images/metal/build.sh"))
         .words("--kernel cloud --fast --tiny-image")

@@ -1,4 +1,4 @@
-//! Features, used as the documentation describes them.
+//! End-to-end tests that use each feature as the documentation describes it.
 
 pub(crate) mod address;
 pub(crate) mod backup_files;

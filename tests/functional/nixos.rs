@@ -1,6 +1,6 @@
-//! `nix/`, as far as it can be checked without NixOS: `hearthd` accepts the node specs that Nix derives from the inventory, and
-//! they give the same processes as the CLI's. Where `HEARTH_NIXPKGS` names a checkout of nixpkgs, and `HEARTH_DISKO` one of disko,
-//! the modules and the machines are evaluated too.
+//! Checks `nix/` as far as is possible without NixOS: `hearthd` accepts the node specs that Nix derives from
+//! the inventory, and they produce the same processes as the CLI's specs. If `HEARTH_NIXPKGS` points to a
+//! checkout of nixpkgs and `HEARTH_DISKO` to one of disko, the modules and the machines are evaluated too.
 //!
 //! Covers: hearth-node
 
@@ -16,10 +16,10 @@ use serde_json::{Map, Value, json};
 mod evaluated;
 mod update;
 
-/// The specs of all machines in the inventory `c`.
+/// Nix expression for the specs of all machines in the inventory `c`.
 const SPECS: &str = "builtins.mapAttrs (node: _: import ./lib/spec.nix c node) c.nodes";
 
-/// True, with a line that says so, where Debian's `nix-bin` is missing.
+/// Returns true and prints a skip message if Debian's `nix-bin` is not installed.
 fn is_left_out() -> bool {
     let missing = Cmd::new("nix-instantiate").words("--version").run().is_err();
     if missing {
@@ -30,7 +30,7 @@ fn is_left_out() -> bool {
 
 fn instantiate(words: &str) -> Cmd {
     Cmd::new("nix-instantiate")
-        // Nothing is built, and nothing is kept.
+        // The dummy store ensures that nothing is built or stored.
         .env("NIX_REMOTE", "dummy://")
         .arg("--readonly-mode")
         .words(words)
@@ -38,7 +38,7 @@ fn instantiate(words: &str) -> Cmd {
         .limit_s(120)
 }
 
-/// The value of an expression that needs nothing but Nix.
+/// Evaluates a Nix expression that needs no external inputs.
 fn value(expression: &str) -> Result<Value> {
     instantiate("--eval --strict --json --expr")
         .arg(expression)
@@ -47,7 +47,9 @@ fn value(expression: &str) -> Result<Value> {
 }
 
 fn object(value: &Value) -> Result<&Map<String, Value>> {
-    value.as_object().with_context(|| format!("no table: {value}"))
+    value
+        .as_object()
+        .with_context(|| format!("not an object: {value}"))
 }
 
 fn text<'a>(value: &'a Value, key: &str) -> Result<&'a str> {
@@ -56,7 +58,7 @@ fn text<'a>(value: &'a Value, key: &str) -> Result<&'a str> {
         .with_context(|| format!("no `{key}` in {value}"))
 }
 
-/// `hearthd validate`, which prints the name and role of each process of a spec.
+/// Builds a `hearthd validate` command, which prints the name and role of each process of a spec.
 fn validate(directory: &Path, spec: &Value) -> Result<Cmd> {
     let file = directory.join("from-nix.toml");
     fs::write(&file, toml::to_string(spec)?)?;
@@ -84,7 +86,7 @@ fn every_file_parses() -> Result<()> {
     }
     let mut parse = instantiate("--parse");
     let all = files(&root().join("nix"), "nix")?;
-    ensure!(all.len() > 20, "where are the files? {all:?}");
+    ensure!(all.len() > 20, "too few Nix files: {all:?}");
     for file in &all {
         parse = parse.arg(file);
     }
@@ -123,7 +125,7 @@ fn the_module_reads_the_list_of_host_programs() -> Result<()> {
     Ok(())
 }
 
-/// Whoever is named there must be different from the others, and everything that is named must exist.
+/// Machines must have distinct MACs, addresses and disks, and the first node must be in the inventory.
 #[test]
 fn the_inventory_is_sound() -> Result<()> {
     if is_left_out() {
@@ -133,7 +135,7 @@ fn the_inventory_is_sound() -> Result<()> {
     let nodes = object(&cluster["nodes"])?;
     ensure!(
         nodes.contains_key(text(&cluster, "first")?),
-        "nobody begins the cluster"
+        "the first node is not in the inventory"
     );
     for key in ["mac", "address", "diskSerial"] {
         let different: BTreeSet<&str> = nodes
@@ -189,7 +191,7 @@ fn a_spec_from_nix_gives_the_same_node_as_the_cli() -> Result<()> {
         .ok()?;
     let data = sandbox.path().join("d");
     let linked = sandbox.path().join("linked.toml");
-    // As packaging/first-boot does. Returns every setting of every process.
+    // Initializes the cluster as packaging/first-boot does, and returns all settings of all processes.
     let create = || -> Result<String> {
         let hearth = |words: &str| -> Result<Output> {
             Cmd::new(program("hearth")?)
@@ -274,7 +276,7 @@ fn the_options_of_the_first_release_become_overrides() -> Result<()> {
         return Ok(());
     }
     let directory = tempfile::tempdir()?;
-    // `settings` is a function of the service.
+    // `settings` is a Nix function from a service to its settings.
     let spec = |settings: &str| {
         value(&format!(
             "let s = import ./lib/services.nix; in import ./lib/spec.nix (import ./cluster.nix) \"node02\" // {{ overrides = \
@@ -299,7 +301,7 @@ fn the_options_of_the_first_release_become_overrides() -> Result<()> {
     Ok(())
 }
 
-/// Programs that the installer calls, which only write down that they were called.
+/// Stub for the programs that the installer calls. It fakes a few results and logs all other calls.
 const STAND_IN: &str = "#!/bin/sh\n\
     case \"$(basename \"$0\") $1\" in\n\
     'hearth-kindling greet') echo alone ;;\n\
@@ -309,7 +311,8 @@ const STAND_IN: &str = "#!/bin/sh\n\
     *) echo \"$(basename \"$0\") $*\" >>\"$HOME/calls\" ;;\n\
     esac\n";
 
-/// What `nix/netboot/install.sh` does on a machine with this network card, this disk and this kernel command line.
+/// Runs `nix/netboot/install.sh` on a fake machine with the given MAC address, disk and kernel command line.
+/// Returns its output and the logged calls.
 fn installing(folder: &Path, card: &str, disk: &str, command_line: &str) -> Result<(Output, String)> {
     let _ = fs::remove_dir_all(folder);
     for inner in ["bin", "net/eth0", "disks"] {
@@ -337,7 +340,7 @@ fn installing(folder: &Path, card: &str, disk: &str, command_line: &str) -> Resu
     fs::write(folder.join("command-line"), command_line)?;
     let machines = format!("52:54:00:90:00:02 node02 right {}\n", folder.display());
     fs::write(folder.join("machines"), machines)?;
-    // A number that no driver has: the node is a disk's, and nobody can write to it.
+    // No driver has this device number, so the file looks like a disk but cannot be written to.
     Cmd::new("mknod")
         .arg(folder.join("disks").join(disk))
         .words("b 250 250")

@@ -1,5 +1,6 @@
-//! The data directory that each release wrote (`fixtures/`) opens whole and takes writes, and the same data marked with
-//! a newer format version is refused unchanged.
+//! Opens the data directory that each earlier release wrote (`fixtures/`), and checks that all data is intact
+//! and that writes succeed. The same data, marked with a newer format version, must be refused and left
+//! unchanged.
 //!
 //! Covers: kv-engine, raft-host, hearth-node, hearth-seal, hearth-backup, chainfire-member, flaredb-server, flaredb-pd,
 //! iam-app, flashdns-nameserver, kindling-server, plasmavmc-store, plasmavmc-client, plasmavmc-backups,
@@ -14,7 +15,7 @@ use hearth_tests::{Cmd, Need, Sandbox, program, store, wait};
 use nix::mount::{MntFlags, umount2};
 use serde_json::{Value, json};
 
-/// Where the archive was written; configuration files and qcow2 headers name this path.
+/// The directory in which the archive was created. Configuration files and qcow2 headers contain this path.
 const ROOT: &str = "/run/hearth";
 const NEEDS: [Need; 7] = [
     store::NEED,
@@ -26,7 +27,7 @@ const NEEDS: [Need; 7] = [
     Need::Program("xz", "xz-utils"),
 ];
 
-/// A write to each service, and what must be read back.
+/// For each service, a script that writes and reads back, and the expected output.
 const WRITES: [(&str, &str); 7] = [
     ("hearth quota set --vms 4321; hearth quota show", "4321"),
     ("etcdctl put /app/new written; etcdctl get /app/new", "written"),
@@ -67,7 +68,7 @@ fn data_of_42771329_opens_whole() -> Result<()> {
 }
 
 fn opens(fixture: &Fixture, overrides: &[&str]) -> Result<()> {
-    // Before the old node takes its ports.
+    // Initialize a new node for comparison now, before the old node takes the ports.
     fixture
         .shell(&format!(
             "hearth --data-dir {ROOT}/new cluster init --address 10.90.0.1"
@@ -79,7 +80,7 @@ fn opens(fixture: &Fixture, overrides: &[&str]) -> Result<()> {
     ensure!(!checks.is_empty(), "no checks");
     for check in checks {
         let command = check["run"].as_str().context("no command")?;
-        // Guests boot and names spread after `up` has returned.
+        // Retry, because guests boot and DNS names propagate after `up` has returned.
         wait::until_ok(command, 90, || {
             let output = fixture.shell(command).ok()?;
             let (expected, found) = match check.get("json") {
@@ -110,7 +111,7 @@ fn opens(fixture: &Fixture, overrides: &[&str]) -> Result<()> {
     is_finalized(fixture).context("finalizing the upgrade")?;
     downloaded_backup_boots(fixture).context("the release's `vm backup`")?;
     newer_placement_state_is_refused(fixture)?;
-    // Last, because from here on etcd's tools need a password.
+    // This comes last, because etcd's tools need a password once authentication is enabled.
     let as_reader = "etcdctl auth enable; etcdctl --user reader:throwaway-password get /app/config";
     fixture.shell(as_reader).ok()?.says(&["second"]).map(drop)
 }
@@ -126,7 +127,7 @@ fn is_finalized(fixture: &Fixture) -> Result<()> {
     })
 }
 
-/// The oldest file is the release's, from the guest's first boot.
+/// Imports and boots the oldest backup file, which the old release wrote during the guest's first boot.
 fn downloaded_backup_boots(fixture: &Fixture) -> Result<()> {
     let restore = r#"files=(vm-backup/*.qcow2); qemu-img convert -O qcow2 "${files[0]}" merged.qcow2
         hearth image import merged.qcow2 --name merged
@@ -137,7 +138,8 @@ fn downloaded_backup_boots(fixture: &Fixture) -> Result<()> {
     })
 }
 
-/// The old records do not say which disks exist.
+/// Upgrades while the root disks are missing. The old release's records do not say which disks exist, but the
+/// disks must be reported as missing and must not be recreated.
 fn starts_without_its_disks(fixture: &Fixture) -> Result<()> {
     let hide = "mv ../data/agent-node01/vms away; hearth up >&2; ls away/*/disk.qcow2 | cut -d/ -f2";
     let hidden = fixture.shell(hide).ok()?.stdout;
@@ -146,7 +148,7 @@ fn starts_without_its_disks(fixture: &Fixture) -> Result<()> {
     wait::until_ok("the missing disks are reported", 60, || {
         fixture.shell("hearth status").refused()?.says(&ids).map(drop)
     })?;
-    // Fails if a directory was created anew.
+    // The move fails if the agent has recreated a VM's directory.
     let bring_back = "for disk in away/*/disk.qcow2; do mv ${disk%/*} ../data/agent-node01/vms/; done
         [ ! -d away/.trash ] || mv -T away/.trash ../data/agent-node01/vms/.trash";
     fixture.shell(bring_back).ok()?;
@@ -157,7 +159,8 @@ fn starts_without_its_disks(fixture: &Fixture) -> Result<()> {
     })
 }
 
-/// The upgraded node runs the processes of a new one, with its settings except for the fixture's edits.
+/// Checks that the upgraded node runs the same processes as a new node, with the same settings except for the
+/// fixture's edits.
 fn equals_a_new_node(fixture: &Fixture, overrides: &[&str]) -> Result<()> {
     let lines = |script: &str| {
         anyhow::Ok(
@@ -204,7 +207,8 @@ fn equals_a_new_node(fixture: &Fixture, overrides: &[&str]) -> Result<()> {
         .map(drop)
 }
 
-/// Whether `found` has everything of `expected`. Later builds may add fields, and items to lists that were not empty.
+/// Returns whether `found` contains everything in `expected`. Later builds may add fields, and may add items
+/// to lists that were not empty.
 fn includes(found: &Value, expected: &Value) -> bool {
     match (found, expected) {
         (Value::Object(found), Value::Object(expected)) => expected
@@ -257,7 +261,7 @@ fn newer_files_are_refused(fixture: &Fixture) -> Result<()> {
         "hearthd process aegis --data-dir ../data",
     )?;
     refuses(&client.join("admin.toml"), &newer_toml, "hearth whoami")?;
-    // Both kinds of backup have their version after 16 bytes of magic.
+    // Both kinds of backup store their version after 16 bytes of magic.
     let newer_backup = |bytes: Vec<u8>| [&bytes[..16], &99_u32.to_le_bytes(), &bytes[20..]].concat();
     refuses(
         &client.join("chainfire.backup"),
@@ -277,7 +281,7 @@ fn newer_files_are_refused(fixture: &Fixture) -> Result<()> {
     )
 }
 
-/// Path, size and modification time of every file.
+/// Lists the path, size and modification time of every file.
 fn listing() -> Result<String> {
     let find = Cmd::new("find")
         .arg(ROOT)
@@ -299,7 +303,7 @@ fn newer_placement_state_is_refused(fixture: &Fixture) -> Result<()> {
     })
 }
 
-/// The unpacked archive in a sandbox, with the clock that it is opened at.
+/// An unpacked archive in a sandbox, with the clock offset at which it has to be opened.
 struct Fixture {
     expected: Value,
     clock_offset_s: i64,
@@ -308,7 +312,7 @@ struct Fixture {
 
 impl Drop for Fixture {
     fn drop(&mut self) {
-        // The sandbox cannot remove its directory while this second view of it has mounts.
+        // The sandbox cannot remove its directory while the bind mount at `/run` still has mounts below it.
         let _ = umount2("/run", MntFlags::MNT_DETACH);
     }
 }
@@ -322,7 +326,7 @@ impl Fixture {
         let Some(sandbox) = Sandbox::enter(&NEEDS)? else {
             return Ok(None);
         };
-        // The programs are mounted before /run is covered, as the checkout may be below it.
+        // Bind-mount the programs before `/run` is covered, because the checkout may be below `/run`.
         let setup = format!(
             r#"mkdir programs hearth; tar -xJ -C hearth
             for name in hearth hearthd; do touch programs/$name; mount --bind -o ro "$0/$name" programs/$name; done

@@ -1,4 +1,4 @@
-//! The served OpenAPI documents, as a validator, a client generator and a fuzzer read them.
+//! Runs a validator, a client generator and a fuzzer against the served OpenAPI documents.
 //!
 //! Covers: hearth-api, hearth-proxy, plasmavmc-server::http
 
@@ -25,7 +25,7 @@ fn schemathesis_fuzzes_the_served_document() -> Result<()> {
     fuzz_scenario(|run| {
         // This leaves a VM and an image for the fuzzer to find.
         run.use_generated_client().context("using a generated client")?;
-        // The run outlasts an access token.
+        // Use an API key, because the run takes longer than an access token is valid.
         let header = format!(
             "Authorization: Bearer {}",
             run.platform.create_key("iam key create fuzzer")?
@@ -67,7 +67,8 @@ fn schemathesis_fuzzes_the_powerdns_api() -> Result<()> {
     })
 }
 
-/// Each scenario ends with a request of its own: with a credential that had stopped working, the fuzzer would see only 401, and pass.
+/// Runs a fuzzing scenario, in `--full` only. Each scenario must end with its own authenticated request: if
+/// the credential had stopped working, the fuzzer would see only 401 and pass.
 fn fuzz_scenario(steps: impl FnOnce(&Run<'_>) -> Result<()>) -> Result<()> {
     if test_env::requires_full("fuzzing the API") {
         return Ok(());
@@ -97,7 +98,7 @@ fn scenario(steps: impl FnOnce(&Run<'_>) -> Result<()>) -> Result<()> {
     })
 }
 
-/// The `bin` directory of the Python environment that scripts/tools.sh has made.
+/// Returns the `bin` directory of the Python environment that scripts/tools.sh creates.
 fn tools() -> Option<PathBuf> {
     let path = std::env::var_os("PATH")?;
     let program = std::env::split_paths(&path)
@@ -137,7 +138,8 @@ impl Run<'_> {
         self.curl(path).arg("--header").arg(header).ok()
     }
 
-    /// The merged document holds every operation of the committed ones, and is valid. `--full` also validates each of its parts.
+    /// Checks that the merged document is valid and contains every path of the committed documents. `--full`
+    /// also validates each committed document.
     fn validate(&self) -> Result<()> {
         let validates_parts = test_env::is_full();
         let merged: serde_json::Value = serde_json::from_slice(&fs::read(self.document())?)?;
@@ -146,7 +148,7 @@ impl Run<'_> {
             let file = root().join(format!("openapi/{service}.json"));
             let committed: serde_json::Value = serde_json::from_slice(&fs::read(&file)?)?;
             for path in committed["paths"].as_object().context("no paths")?.keys() {
-                // Of two services with the same path, one is served under its own prefix.
+                // If two services have the same path, one of them is served under its service prefix.
                 let served = [path.clone(), format!("/services/{service}{path}")];
                 ensure!(
                     served.iter().any(|path| merged["paths"].get(path).is_some()),
@@ -161,7 +163,7 @@ impl Run<'_> {
     }
 
     fn use_generated_client(&self) -> Result<()> {
-        // Formatting the generated code takes longer than everything else.
+        // Disable the post hooks, because formatting the generated code takes longer than everything else.
         fs::write(
             self.platform.sandbox().path().join("generator.yaml"),
             "post_hooks: []\ncontent_type_overrides: {text/dns: application/octet-stream}\n",

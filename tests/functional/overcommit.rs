@@ -1,10 +1,10 @@
-//! `memory_percent` and `release_stopped_vms`.
+//! Memory overcommit: the settings `memory_percent` and `release_stopped_vms`.
 
 use anyhow::{Result, ensure};
 use hearth_tests::Platform;
 use hearth_tests::wait::until;
 
-/// Needs a node without VMs, and leaves it with little memory.
+/// Requires a node without VMs, and leaves it configured with little memory.
 pub(super) fn stopped_vms_release_their_node_and_start_only_where_they_fit(
     platform: &Platform,
 ) -> Result<()> {
@@ -12,7 +12,7 @@ pub(super) fn stopped_vms_release_their_node_and_start_only_where_they_fit(
     let create =
         |name: &str| platform.hearth(&format!("vm create {name} --image tiny --memory 96MiB --wait"));
     let allocated = |mib: u64| {
-        until("the node has that allocation", 60, || {
+        until("the node reports the expected allocation", 60, || {
             let node = &platform.json("node list")?[0];
             Ok((node["state"] == "ready"
                 && node["memory_bytes"] == 128 << 20

@@ -1,5 +1,5 @@
-//! The Debian package, on a machine that systemd has started: it begins a cluster by itself, its units start what it
-//! consists of, and guests do not notice.
+//! Installs the Debian package on a machine that runs systemd. The machine must create a cluster at first
+//! boot, the units must start all services, and restarting the units must not affect guests.
 //!
 //! Covers: hearthd::supervise, hearth-node, hearth::systemd, hearth::unit_files, packaging/
 
@@ -10,14 +10,15 @@ use anyhow::{Context, Result, ensure};
 use hearth_tests::booted::Booted;
 use hearth_tests::{Cmd, Need, Sandbox, light_image, program, root, wait};
 
-/// The machine's address for others.
+/// The machine's external address.
 const ADDRESS: &str = "10.90.0.11";
-/// One instance of each template.
+/// One instance of each unit template.
 const UNITS: &str = "hearth@aegis hearth-guard@packaged hearth-agent@packaged";
-/// A shared directory at a path that no unit names.
+/// A shared directory at a path that no unit file mentions.
 const SHARED: &str = "/tank/shared";
 const PRIVATE_TMP: &str = "/etc/systemd/system/hearth.service.d/private.conf";
-/// Makes the start of a unit fail if its sandbox stops the jailer, or leaves the system writable.
+/// Drop-in that makes a unit fail to start if its sandbox blocks the jailer or leaves system directories
+/// writable.
 const SANDBOX_CHECKS: &str = "[Service]
 ExecStartPre=unshare --mount sh /mnt/jailer-steps.sh
 ExecStartPre=test ! -w /usr -a ! -w /etc -a ! -w /run -a ! -w /var/lib/dpkg
@@ -64,7 +65,7 @@ fn a_packaged_machine_starts_by_itself_and_guests_outlive_its_units() -> Result<
     outcome
 }
 
-/// Made of the programs that this build has made.
+/// Builds the package from this build's binaries and checks its contents.
 fn packed(sandbox: &Sandbox, image: &Path) -> Result<PathBuf> {
     let package = Booted::share(sandbox.path()).join("hearth.deb");
     let programs = program("hearthd")?;
@@ -72,7 +73,7 @@ fn packed(sandbox: &Sandbox, image: &Path) -> Result<PathBuf> {
         .arg(&package)
         .env(
             "HEARTH_PROGRAMS",
-            programs.parent().context("the programs lie in no folder")?,
+            programs.parent().context("the binary has no parent directory")?,
         )
         .env("HEARTH_TINY_IMAGE", image)
         .env("HEARTH_COMPRESSION", "none")
@@ -82,7 +83,10 @@ fn packed(sandbox: &Sandbox, image: &Path) -> Result<PathBuf> {
     for entry in fs::read_dir(root().join("packaging/systemd"))? {
         let unit = entry?.file_name();
         let line = format!("./usr/lib/systemd/system/{}", unit.to_string_lossy());
-        ensure!(listed.stdout.contains(&line), "it lacks {line}: {listed}");
+        ensure!(
+            listed.stdout.contains(&line),
+            "the package lacks {line}: {listed}"
+        );
     }
     listed.says(&[
         "./usr/bin/hearthd -> ../lib/hearth/bin/hearthd",
@@ -114,7 +118,7 @@ fn installed(machine: &Booted, package: &Path) -> Result<()> {
     machine
         .systemctl("is-enabled hearth hearth-first-boot hearth-guests")
         .ok()?;
-    // There is no cluster yet: nothing to start, and nothing wrong with that.
+    // Without a cluster the units have nothing to start, which must not be an error.
     machine.systemctl("start hearth hearth-guests").ok()?;
     let state = machine.systemctl("is-active hearth").run()?;
     ensure!(state.stdout.trim() == "inactive", "{state}");
@@ -138,14 +142,14 @@ fn scenario(sandbox: &Sandbox, machine: &Booted) -> Result<()> {
     let backups = back_up_and_upgrade(machine).context("backups in private directories")?;
     machine.systemctl("restart hearth").ok()?;
     is_well(machine).context("after `systemctl restart hearth`")?;
-    // Unlike systemd, it waits until the agent has registered its shared directory.
+    // Unlike systemd, `hearth up` waits until the agent has registered its shared directory.
     machine.hearth("up").ok()?;
     create_shared_volume(machine, "first")?;
     backups_work(machine, &backups, "/var/backups/hearth")?;
     is_same(sandbox, guest)?;
 
     machine.systemctl("start hearth.target").ok()?;
-    is_well(machine).context("each process as a unit of its own")?;
+    is_well(machine).context("with one unit for each process")?;
     let state = machine.systemctl("is-active hearth").run()?;
     ensure!(
         state.stdout.trim() == "inactive",
@@ -174,7 +178,7 @@ fn scenario(sandbox: &Sandbox, machine: &Booted) -> Result<()> {
     machine
         .hearth("vm stop web --wait")
         .ok()
-        .context("what the agent may do is enough to work with the guest")?;
+        .context("the agent's unit must have enough privileges to stop the guest")?;
     machine.hearth("vm start web --wait").ok()?;
 
     machine.systemctl("stop hearth-guests").ok()?;
@@ -190,7 +194,8 @@ fn create_target(machine: &Booted, name: &str, directory: &str) -> Cmd {
     ))
 }
 
-/// Leaves a repository in each private directory, as earlier releases did, and configures the package again. Returns the backups.
+/// Leaves a backup repository in each of the unit's private temporary directories, as earlier releases did,
+/// and reconfigures the package as an upgrade does. Returns the backup ids.
 fn back_up_and_upgrade(machine: &Booted) -> Result<Vec<String>> {
     let shell = |script: &str| machine.run("sh").arg("-ec").arg(script).ok();
     shell("echo a-long-passphrase > /root/passphrase; ln -s /tmp /srv/link")?;
@@ -266,7 +271,8 @@ fn create_shared_volume(machine: &Booted, name: &str) -> Result<()> {
         .map(drop)
 }
 
-/// Nobody types anything: the machine begins the cluster, and its unit runs it from then on.
+/// Checks the unattended first boot: the machine creates the cluster, and `hearth.service` runs it from then
+/// on.
 fn first_boot(machine: &Booted) -> Result<()> {
     machine.run("mkdir").words("/etc/hearth").ok()?;
     machine
@@ -274,7 +280,7 @@ fn first_boot(machine: &Booted) -> Result<()> {
         .words("/etc/hearth/machine")
         .stdin(format!("NODE=packaged\nADDRESS={ADDRESS}\nBEGIN=yes\n"))
         .ok()?;
-    // As the units of earlier releases had it.
+    // The units of earlier releases had `PrivateTmp=yes`.
     machine
         .run("install")
         .words("-D -m 644 /dev/stdin")
@@ -285,7 +291,7 @@ fn first_boot(machine: &Booted) -> Result<()> {
     machine.systemctl("start hearth-first-boot").limit_s(300).ok()?;
     is_well(machine)?;
     machine.systemctl("is-active hearth").ok()?;
-    // It does so once.
+    // A second start of the first-boot unit must do nothing.
     machine.systemctl("start hearth-first-boot").ok()?;
     machine.hearth("status --local").ok().map(drop)
 }
@@ -296,7 +302,7 @@ fn is_well(machine: &Booted) -> Result<()> {
     })
 }
 
-/// The pid of the one guest.
+/// Returns the pid of the only guest.
 fn guest(sandbox: &Sandbox) -> Result<u32> {
     let all: Vec<_> = sandbox
         .processes()

@@ -1,7 +1,8 @@
-//! Three machines with blank disks are switched on together. They become a cluster that does without the machine that installed them,
-//! and runs a guest. One has UEFI, and one is wiped and installed again.
+//! Powers on three machines with blank disks together. They must form a cluster that runs a guest and no
+//! longer needs the seed machine that installed them. One machine uses UEFI, and one is wiped and
+//! reinstalled.
 //!
-//! Emulated, three nodes need optimised programs: `./test --full` builds them.
+//! Three emulated nodes need optimised binaries, which `./test --full` builds.
 //!
 //! Covers: kindling-installer, kindling-server::metal
 
@@ -13,9 +14,10 @@ use hearth_tests::machines::{Machine, Machines};
 use hearth_tests::metal::{self, Firmware, Metal};
 use hearth_tests::{Cmd, Output, metal_image_with_guests, wait};
 
-/// Longest that a cluster of emulated machines may take for a step, in seconds.
+/// Timeout of one step on the emulated cluster.
 const PATIENCE_S: u64 = 2400;
-/// For three emulated nodes that may share two cores. They inherit it when they join.
+/// Relaxed Raft timing for three emulated nodes that may share two cores. The nodes inherit it when they
+/// join.
 const RAFT_TIMING: &str = "chainfire.heartbeat_interval_ms=500 chainfire.election_timeout_ms=5000";
 
 #[test]
@@ -45,16 +47,17 @@ fn three_blank_machines_become_a_cluster() -> Result<()> {
         nodes.iter().try_for_each(Node::until_it_runs)?;
         reached("three nodes run");
         installed_again(&mut nodes[0])?;
-        reached("node02 is another machine");
+        reached("node02 is reinstalled");
         let show_logs = |_: &anyhow::Error| nodes.iter().for_each(Node::show_logs);
         by_themselves(machines, &nodes[0], &nodes[2]).inspect_err(show_logs)?;
-        reached("three voters by themselves");
+        reached("three voters run without the seed");
         guest(&nodes[0]).inspect_err(show_logs)?;
         reached("a guest is up");
         Ok(())
     })
 }
 
+/// An emulated machine, which is reached by SSH from the seed machine.
 struct Node<'a> {
     name: String,
     metal: Metal,
@@ -78,7 +81,7 @@ impl Node<'_> {
         let console = self.metal.console();
         let (_, rest) = console
             .split_once(&format!("hearth: {} at ", self.name))
-            .context("it has no address")?;
+            .context("the console shows no address")?;
         let ssh = self
             .seed
             .run("ssh")
@@ -90,17 +93,17 @@ impl Node<'_> {
             .limit_s(PATIENCE_S))
     }
 
-    /// Runs a line of the shell there, once.
+    /// Runs a shell command on the node, without retries, and expects success.
     fn done(&self, line: &str) -> Result<Output> {
         self.ssh(line)?.ok()
     }
 
-    /// Polls a condition, which changes nothing.
+    /// Repeats the shell command `condition` until it succeeds. The command must have no side effects.
     fn wait_until(&self, condition: &str) -> Result<()> {
         wait::until_ok(condition, PATIENCE_S, || self.done(condition).map(drop))
     }
 
-    /// The sandbox prints only the logs of the machine that is not emulated.
+    /// Prints the node's logs. The sandbox prints only those of the seed machine, which is not emulated.
     fn show_logs(&self) {
         let ssh = self.ssh("date; cat /proc/loadavg; tail -n 30 /var/lib/hearth/log/*.log");
         match ssh.and_then(|ssh| ssh.limit_s(60).run()) {
@@ -116,6 +119,7 @@ impl Node<'_> {
     }
 }
 
+/// Wipes and reinstalls a node, and checks that its old certificate is refused afterwards.
 fn installed_again(node: &mut Node<'_>) -> Result<()> {
     let seed = node.seed;
     let old = seed.data().with_file_name("old.pem");
@@ -145,7 +149,8 @@ fn installed_again(node: &mut Node<'_>) -> Result<()> {
 fn by_themselves(machines: &Machines, first: &Node<'_>, last: &Node<'_>) -> Result<()> {
     first.sign_in()?;
     last.sign_in()?;
-    // The image was imported on the machine that is about to go.
+    // The image was imported on the seed machine, so wait until it is replicated before removing that
+    // machine.
     first.wait_until("ls /var/lib/hearth/plasmavmc/images | grep -xE '[0-9a-f]{64}'")?;
     first.done("hearth node remove node01")?;
     let left = first.done("hearth node machines")?;
@@ -163,7 +168,8 @@ fn by_themselves(machines: &Machines, first: &Node<'_>, last: &Node<'_>) -> Resu
 }
 
 fn guest(at: &Node<'_>) -> Result<()> {
-    // The emulated processor has SVM. A kernel comes up with it in 20 s, too late for the agent's trial; emulated twice over it takes 240.
+    // Force KVM. The emulated processor has SVM, with which a kernel boots in 20 s. That is too slow for the
+    // agent's KVM probe, but a boot under two levels of emulation takes 240 s.
     at.done("hearth config set agent.accelerator kvm --restart")?;
     at.wait_until(&format!(
         "hearth node list | grep -E '^{} +ready .* kvm '",

@@ -1,4 +1,4 @@
-//! Guests shut down cleanly with their node, and return in order.
+//! Guests shut down cleanly with their node, and restart in their configured order.
 //!
 //! Covers: plasmavmc-agent::shutdown, plasmavmc-agent::start_order, plasmavmc-store::shutdown, hearth::down,
 //! hearth::stop_guests
@@ -13,7 +13,7 @@ use nix::sys::signal::Signal;
 use serde_json::Value;
 
 const SMALL: &str = "--image tiny --memory 96MiB --wait";
-/// In start order.
+/// The name and options of each VM, in start order.
 const VMS: [(&str, &str); 3] = [
     ("db", "--start-order 1 --start-delay 2 --shutdown-timeout 120"),
     ("app", "--start-order 2 --start-delay 2"),
@@ -31,10 +31,10 @@ fn wait_for(show: impl Fn() -> Cmd, field: &str, text: &str) -> Result<()> {
     })
 }
 
-/// When a VM's QEMU was started, in hundredths of a second.
+/// Returns the start time of a VM's QEMU process, in hundredths of a second since boot.
 fn started_at(sandbox: &Sandbox, vm: &Value) -> Result<u64> {
     let id = vm["id"].as_str().context("no id")?;
-    let (pid, _) = wait::until("the guest", 180, || {
+    let (pid, _) = wait::until("the guest is running", 180, || {
         Ok(sandbox
             .processes()
             .into_iter()
@@ -103,7 +103,7 @@ fn under_systemd_a_reboot_brings_three_vms_back_in_order() -> Result<()> {
         .says(&["in hearth.service"])?;
     ensure!(starts()? == before, "the installation restarted a guest");
     in_linux_guests(&machine, "echo kept >/data/unsynced")?;
-    // An HA VM waits for the quorum, which the others must not take as their turn.
+    // An HA VM waits for the quorum before it starts. The later VMs must not overtake it in the meantime.
     machine.hearth("vm update db --ha --wait").ok()?;
 
     let machine = machine.reboot()?;
@@ -123,7 +123,8 @@ fn under_systemd_a_reboot_brings_three_vms_back_in_order() -> Result<()> {
     )
 }
 
-/// Only the guests of `--full` have a file system.
+/// Runs `script` in each guest. Does nothing without `--full`, because only then do the guests have a file
+/// system.
 fn in_linux_guests(machine: &Booted, script: &str) -> Result<()> {
     for (name, _) in VMS.into_iter().take(test_env::size(0, VMS.len())) {
         let exec = |script| {
@@ -236,7 +237,8 @@ fn the_control_plane_stays_up_while_another_node_stops_an_ha_guest() -> Result<(
             .ok()?;
         control.hearth("node show node02").ok()?.says(&["ready"])?;
         control.hearth("node cordon node01").ok()?;
-        // A boot sector that halts, and so ignores the power button for longer than fencing takes.
+        // A boot sector that halts the CPU, so the guest ignores the power button for longer than fencing
+        // takes.
         let mut disk = vec![0xfa, 0xf4];
         disk.resize(510, 0);
         disk.extend([0x55, 0xaa]);

@@ -1,4 +1,5 @@
-//! The guest `a` destroys its boot sector, and is mended from a rescue system. Its restart policy is `never`.
+//! The guest `a` destroys its boot sector and is repaired from a rescue system. Its restart policy is
+//! `never`.
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::guest::Console;
@@ -10,7 +11,7 @@ pub(crate) fn mends_a_guest(platform: &Platform) -> Result<()> {
         .run("echo mine >/data/note; sync; dd if=/dev/zero of=/dev/vda bs=440 count=1 conv=fsync")?;
     let id = platform.vm("a")?["id"].as_str().context("no id")?.to_owned();
     send(platform.guest(&id)?, Signal::SIGKILL);
-    wait::until_ok("it stays off", 60, || {
+    wait::until_ok("the VM stays stopped", 60, || {
         platform
             .hearth("vm show a")
             .ok()?
@@ -52,9 +53,10 @@ pub(crate) fn mends_a_guest(platform: &Platform) -> Result<()> {
     platform.hearth("image delete tools").ok().map(drop)
 }
 
+/// Waits until the guest has booted `boots` times in total, and logs in on its console.
 fn shell(platform: &Platform, boots: usize) -> Result<Console> {
     let mut console = Console::open(platform.hearth("vm console a"))?;
-    wait::until("it has booted", 120, || {
+    wait::until("the guest has booted", 120, || {
         Ok((console.text().matches("kernel is up").count() == boots).then_some(()))
     })?;
     console.log_in("a")?;

@@ -1,4 +1,5 @@
-//! The restore of docs/guides/chainfire.md with a database, a VM, its image and volumes that are newer than the backup.
+//! Restores Chainfire as docs/guides/chainfire.md describes, when a database, a VM, its image and its volumes
+//! are newer than the backup.
 //!
 //! Covers: chainfire-server::offline, plasmavmc-backups, flaredb-pd, plasmavmc-store::recovery, plasmavmc-vms::jobs,
 //! plasmavmc-vms::orphan, plasmavmc-vms::adopt, hearth::chainfire, hearth::orphan, hearth::backups
@@ -12,7 +13,7 @@ use serde_json::Value;
 
 use crate::security::rights::https_with;
 
-/// Waits for the tiny guest's `/data`: its root file system is in memory.
+/// Shell command that waits for the tiny guest's `/data`. The guest's root file system is in memory.
 const DATA_DISK: &str = "until [ -e /data/boots ]; do sleep 1; done";
 
 #[test]
@@ -58,6 +59,8 @@ fn tenant(platform: &Platform, project: &str) -> Result<String> {
     ))
 }
 
+/// Sends a request for the entry `salary` of `database` with the API key `key`, and returns the status and
+/// body.
 fn salary(platform: &Platform, method: &str, database: &str, key: &str) -> Result<(u16, String)> {
     let url = format!("https://127.0.0.1:8448/v1/databases/{database}/keys/salary");
     let body: &[&str] = if method == "PUT" {
@@ -78,7 +81,7 @@ fn console(platform: &Platform) -> Result<Console> {
     Ok(console)
 }
 
-/// Creates one of everything, with data; returns the VM.
+/// Creates a database, an image, a VM and volumes, writes data to them, and returns the VM.
 fn create(platform: &Platform, key: &str) -> Result<Value> {
     platform.hearth("db create payroll --project blue").ok()?;
     ensure!(salary(platform, "PUT", "payroll", key)?.0 == 204);
@@ -149,7 +152,7 @@ fn adopt(platform: &Platform, key: &str, before: &Value) -> Result<()> {
     let directory = platform.data().join("agent-node01/volumes").join(junk);
     ensure!(directory.exists(), "{left}");
     platform.hearth(&format!("orphan delete {junk}")).ok()?;
-    wait::until("its file is removed", 30, || {
+    wait::until("the orphan's directory is removed", 30, || {
         Ok((!directory.exists()).then_some(()))
     })?;
     ensure!(platform.json("orphan list")? == Value::Array(vec![]));

@@ -1,4 +1,4 @@
-//! The installer on the disks, controllers and networks that servers have, with Debian's full kernel.
+//! Tests the installer on typical server disks, controllers and networks, with Debian's full kernel.
 //!
 //! Covers: kindling-installer
 
@@ -14,6 +14,7 @@ use hearth_tests::{Cmd, Need, Output, metal_image_for_servers, root, wait};
 const DISK_BYTES: u64 = 4 << 30;
 pub(super) const ADDRESS: &str = "10.90.0.77";
 const SECOND_MAC: &str = "52:54:00:00:01:07";
+/// Serial numbers of the disks that start with data on them.
 const USED: [&str; 4] = ["OLDER", "SAS", "DATA1", "DATA2"];
 const ALL: [&str; 5] = ["OLDER", "DATA1", "DATA2", "SAS", "NVME"];
 pub(super) const NEEDS: [Need; 3] = [
@@ -26,7 +27,7 @@ fn script(name: &str) -> PathBuf {
     root().join("tests/functional/server_hardware").join(name)
 }
 
-/// Root's shell on the installed machine.
+/// A root shell on the installed machine.
 pub(super) struct Ssh<'a> {
     pub(super) from: &'a Machine,
     pub(super) key: &'a Path,
@@ -48,7 +49,7 @@ impl Ssh<'_> {
     }
 }
 
-/// `switch.py`, plugged into the machines' link.
+/// A running `switch.py`, connected to the machines' network.
 struct Switch(Child);
 
 impl Switch {
@@ -64,7 +65,7 @@ impl Switch {
         Ok(Self(python.stdin(Stdio::null()).spawn()?))
     }
 
-    /// QEMU's arguments for a network card at one of its ports.
+    /// Returns QEMU's arguments for a network card that is connected to `port` of the switch.
     fn card(port: u8, mac: &str) -> String {
         format!(
             " -netdev socket,id=port{port},udp=127.0.0.1:7000,localaddr=127.0.0.1:700{port} \
@@ -80,7 +81,7 @@ impl Drop for Switch {
     }
 }
 
-/// Disk files with an older installation and real LVM and RAID signatures, and a blank one.
+/// Creates disk files with an older installation and with real LVM and RAID signatures, and one blank disk.
 fn used_disks(directory: &Path) -> Result<()> {
     fs::File::create(directory.join("BLANK"))?.set_len(DISK_BYTES)?;
     let mut devices = vec![];
@@ -116,8 +117,7 @@ fn holds_a_private_key(disk: &Path) -> Result<bool> {
     Ok(search.limit_s(600).run()?.code == Some(0))
 }
 
-/// One machine, because each emulated installation takes minutes. UEFI cannot boot from the MegaRAID controller here, nor a
-/// BIOS from 4 KiB sectors, so each half of the mirror boots with the other firmware.
+/// Covers all cases on one machine, because each emulated installation takes minutes. In this emulation UEFI cannot boot from the MegaRAID controller and a BIOS cannot boot from 4 KiB sectors, so the two halves of the mirror are booted with different firmware.
 #[test]
 fn a_mirror_of_4kn_nvme_and_megaraid_with_data_disks_on_a_bonded_vlan() -> Result<()> {
     if test_env::requires_full("an installation with the full kernel") {
@@ -202,7 +202,8 @@ fn install(first: &Machine, metal: &mut Metal) -> Result<()> {
     Ok(())
 }
 
-/// Both cards are on trunk ports now, the console is the second serial port, and the clock is years behind.
+/// Boots the installed system and checks its layout. Both cards are now on trunk ports, the console is the
+/// second serial port, and the clock is years behind.
 fn runs_with_its_layout(ssh: &Ssh<'_>, metal: &mut Metal) -> Result<()> {
     metal.netboot = false;
     metal.devices = format!(

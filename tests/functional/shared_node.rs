@@ -1,4 +1,4 @@
-//! Small scenarios that look into no guest, one after the other on the same node.
+//! Small scenarios that inspect no guest from the inside. They run one after the other on the same node.
 //!
 //! Covers: hearth, hearth-service, hearth-types, plasmavmc-client, iam-client, plasmavmc-image, plasmavmc-hub::images,
 //! plasmavmc-agent::images, plasmavmc-vms::image, plasmavmc-vms::image_import, plasmavmc-vms::image_download,

@@ -1,4 +1,5 @@
-//! `hearth up --only dns`, and `hearth config` on that running node.
+//! Starts a DNS-only node with `hearth up --only dns`, and reconfigures it with `hearth config` while it
+//! runs.
 //!
 //! Covers: flashdns-server, flashdns-nameserver, flashdns-core, flashdns-client, flashdns-ecdsa, hearth-node,
 //! hearth::dns, hearth::config
@@ -77,7 +78,7 @@ fn a_dns_only_node_serves_a_zone_and_is_reconfigured_live() -> Result<()> {
     )
 }
 
-/// The first steps of the guide to hosting zones.
+/// Follows the first steps of the guide to hosting zones.
 fn own_zone(platform: &Platform) -> Result<()> {
     for command in [
         "dns zone create example.com --nameservers ns1.example.com,ns2.example.net",

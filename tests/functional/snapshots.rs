@@ -1,4 +1,4 @@
-//! Snapshots, rollbacks and clones of a real guest, with its agent and its QEMU killed on the way.
+//! Snapshots, rollbacks and clones of a real guest, while its agent crashes and its QEMU is killed.
 //!
 //! Covers: plasmavmc-hypervisor::layers, plasmavmc-vms::snapshot, plasmavmc-vms::clone, plasmavmc-store::snapshot,
 //! hearth::vm_snapshot
@@ -46,7 +46,8 @@ fn a_guest_reads_its_bytes_after_rollbacks_migration_and_cloning() -> Result<()>
     })
 }
 
-/// Leaves `web` running with the mark `b` and the snapshots `one` (`a`) and `three` (`d`).
+/// Builds a branching snapshot history. Leaves `web` running with the mark `b`, the snapshot `one` with the
+/// mark `a`, and the snapshot `three` with the mark `d`.
 fn branches(web: &Guest<'_>) -> Result<()> {
     let platform = web.platform;
     web.write('a')?;
@@ -121,7 +122,7 @@ fn clones<'a>(web: &Guest<'a>) -> Result<Guest<'a>> {
     copy.reads("dd").map(|()| copy)
 }
 
-/// A guest that keeps a one-letter mark in unused space on both its disks.
+/// A guest that stores a one-letter mark in unused space on both of its disks.
 struct Guest<'a> {
     platform: &'a Platform,
     name: &'static str,
@@ -129,7 +130,7 @@ struct Guest<'a> {
 }
 
 impl<'a> Guest<'a> {
-    /// The login prompt proves the guest's host name.
+    /// Logs in on the console, which also verifies the guest's host name in the login prompt.
     fn new(platform: &'a Platform, name: &'static str) -> Result<Self> {
         let id = platform.vm(name)?["id"].as_str().context("no id")?.to_owned();
         let guest = Self { platform, name, id };
@@ -166,11 +167,11 @@ impl<'a> Guest<'a> {
         Ok(())
     }
 
-    /// Waits for the boot that `cause` leads to.
+    /// Runs `cause`, waits for the boot that it triggers, and logs in.
     fn restarts(&self, cause: impl FnOnce() -> Result<()>) -> Result<()> {
         self.on_both_disks("echo previous-boot")?;
         cause()?;
-        wait::until_ok("it has booted", 180, || {
+        wait::until_ok("the guest has booted", 180, || {
             let mut console = self.console()?;
             console.expect("kernel is up", 10)?;
             let text = console.text();
@@ -191,7 +192,7 @@ impl<'a> Guest<'a> {
             .join(format!("agent-{}", vm["node"].as_str().context("no node")?)))
     }
 
-    /// Runs a command during which the agent dies at a fail point.
+    /// Runs a command that must succeed although the agent crashes at the fail point `point`.
     fn killed_at(&self, point: &str, command: &str) -> Result<()> {
         wait::until_ok("the node is ready", 60, || {
             ensure!(self.platform.vm(self.name)?["state"] == "running", "not yet");

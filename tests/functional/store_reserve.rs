@@ -1,4 +1,5 @@
-//! Chainfire's quota is used up through the API.
+//! Exhausts Chainfire's quota through the API. Requests that create resources must be refused, while the
+//! reserve still lets users sign in and lets an administrator delete resources.
 //!
 //! Covers: chainfire-member, hearth-api, iam-app
 
@@ -11,7 +12,7 @@ fn an_administrator_signs_in_disables_and_deletes_in_a_full_store() -> Result<()
         platform.hearth("cluster init --nodes 1").ok()?;
         platform.hearth("config set chainfire.quota_bytes 2000000").ok()?;
         platform.up("--no-first-vm")?;
-        // The default quota would stop one project long before.
+        // The default project quota would stop the imports long before Chainfire is full.
         platform.hearth("quota set --dns-size none").ok()?;
         let password = "correct horse battery staple";
         platform
@@ -25,7 +26,7 @@ fn an_administrator_signs_in_disables_and_deletes_in_a_full_store() -> Result<()
         let file = platform.data().join("filler.zone");
         let mut zones = 0..200;
         let mut import = |records: usize| {
-            let zone = format!("z{}.test", zones.next().context("the store never fills")?);
+            let zone = format!("z{}.test", zones.next().context("Chainfire never fills up")?);
             let mut text =
                 "$TTL 60\n@ SOA ns.example.org. root 1 60 60 60 60\n@ NS ns.example.org.\n".to_owned();
             text.extend((0..records).map(|record| format!("r{record} TXT {record:0250}\n")));

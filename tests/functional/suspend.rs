@@ -1,4 +1,5 @@
-//! A guest that suspends itself to RAM, as those that an earlier release started can, does not stay asleep.
+//! A guest that suspends itself to RAM must be woken again. Guests that an earlier release started are able
+//! to suspend.
 
 use std::path::Path;
 
@@ -6,7 +7,8 @@ use anyhow::Result;
 use hearth_tests::guest::Console;
 use hearth_tests::{Cmd, Platform};
 
-/// Enters S3 at its first boot. It sets no waking vector, so the firmware boots it again when it wakes; then it prints `UP`.
+/// Boot sector that enters S3 at its first boot. It sets no waking vector, so the firmware boots it again on
+/// wake-up, and it then prints `UP`.
 #[rustfmt::skip]
 const BOOT_CODE: &[u8] = &[
     0xfa, 0xb0, 0x50, 0xe6, 0x70, 0xe4, 0x71, // cli; in CMOS[0x50]
@@ -19,7 +21,7 @@ const BOOT_CODE: &[u8] = &[
     0xf4, 0xeb, 0xfd,                         // hlt forever
 ];
 
-/// Leaves no VM.
+/// Deletes the VM that it creates.
 pub(super) fn a_guest_that_suspends_itself_is_woken(platform: &Platform) -> Result<()> {
     sleeper_is_woken(
         &|words| platform.hearth(words),

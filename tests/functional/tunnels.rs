@@ -1,4 +1,4 @@
-//! The screen of the guest `web`, and backups of its disk, to which it writes all the time.
+//! Checks VNC access to the guest `web`, and `vm backup` of its disk while the guest keeps writing.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use hearth_tests::{Cmd, Platform};
 
-/// As a viewer does it (RFC 6143 section 7): the picture has something on it.
+/// Connects as a VNC viewer does (RFC 6143 section 7), and checks that the screen shows text.
 pub(crate) fn screen(platform: &Platform) -> Result<()> {
     let mut bridge = platform
         .hearth("vm vnc web --port 0")
@@ -28,15 +28,15 @@ pub(crate) fn screen(platform: &Platform) -> Result<()> {
     let version = ask(&[], 12)?;
     ensure!(
         ask(&version, 2)? == [1, 1] && ask(&[1], 4)? == [0; 4],
-        "it wants a password"
+        "the VNC server requires a password"
     );
     let init = ask(&[1], 24)?;
     ask(&[], init[23].into())?;
-    // 640 by 100 pixels of four bytes, after the headers.
+    // Request 640 by 100 pixels. The response has 16 bytes of headers and four bytes for each pixel.
     let picture = ask(&[3, 0, 0, 0, 0, 0, 2, 128, 0, 100], 16 + 640 * 100 * 4)?;
     ensure!(
         picture.iter().filter(|byte| **byte == 0xa8).count() > 100,
-        "there is no grey text on it"
+        "the screen shows no grey text"
     );
     bridge.kill()?;
     Ok(bridge.wait().map(drop)?)
@@ -50,7 +50,7 @@ pub(crate) fn backups(platform: &Platform, id: &str) -> Result<()> {
     };
     let first = backup("full backup")?;
     backup("incremental backup")?;
-    // One that was lost takes nothing along.
+    // Losing the newest backup must not make the next one incomplete.
     fs::remove_file(backup("incremental backup")?)?;
     platform.hearth("vm pause web --wait").ok()?;
     let last = backup("incremental backup")?;
@@ -69,7 +69,7 @@ pub(crate) fn backups(platform: &Platform, id: &str) -> Result<()> {
             .ok()
     };
     is_the_disk(&last)?;
-    // A retention job removes the oldest file: the next backup must not depend on it.
+    // If a retention job removes the oldest file, the next backup must not depend on it.
     fs::remove_file(first)?;
     is_the_disk(&backup("is missing")?)?;
     platform.hearth("vm resume web --wait").ok()?;

@@ -1,4 +1,5 @@
-//! `hearth cluster upgrade` and `rollback`: builds that fail, on one machine and on three.
+//! Tests `hearth cluster upgrade` and `hearth cluster rollback` with builds that fail, on one machine and on
+//! three.
 //!
 //! Covers: kindling-server::release, hearthd::supervise, hearth::upgrade
 
@@ -13,7 +14,8 @@ use super::disasters::with_light_image;
 
 const CREATE_HA: &str = "vm create ha --image idle --memory 64MiB --ha --wait";
 
-/// Another build: the real program behind a line of the shell, with a mark in its environment.
+/// Creates a fake build: a script that runs the shell line `first`, and then the real `hearthd` with
+/// `BUILD=name` in its environment.
 fn build(machines: &Machines, name: &str, first: &str) -> Result<PathBuf> {
     let path = machines.path().join(name);
     let real = program("hearthd")?;
@@ -38,7 +40,7 @@ fn on_one_machine(scenario: impl FnOnce(&Machines, &Machine) -> Result<()>) -> R
     })
 }
 
-/// Upgrades to a build in which `role` connects to a closed port instead of `port`.
+/// Upgrades to a build in which `role` connects to a closed port instead of `port`, and expects a rollback.
 fn is_rolled_back_without(role: &str, port: u16) -> Result<()> {
     if test_env::requires_full("waiting for an upgrade's time limit") {
         return Ok(());
@@ -125,12 +127,13 @@ fn kill_guard(machine: &Machine) -> Result<()> {
     })
 }
 
+/// Returns the pid and command line of a VM's QEMU process.
 fn guest(machines: &Machines) -> Option<(u32, String)> {
     let mut processes = machines.processes().into_iter();
     processes.find(|(_, line)| line.contains("qemu-system") && line.contains("/vms/"))
 }
 
-/// How many servers run a build.
+/// Counts the service processes that run the fake build `name`.
 fn running(machines: &Machines, name: &str) -> usize {
     let has_mark = |(pid, line): &(u32, String)| {
         let environment = fs::read_to_string(format!("/proc/{pid}/environ")).unwrap_or_default();
@@ -139,7 +142,8 @@ fn running(machines: &Machines, name: &str) -> usize {
     machines.processes().into_iter().filter(has_mark).count()
 }
 
-/// The console talks to one node, which forwards to the others. Here node02 is upgraded and node03 is not.
+/// Checks that one node forwards release queries to the others, as the console requires. At this point node02
+/// is upgraded and node03 is not.
 fn check_forwarding(first: &Machine) -> Result<()> {
     let key = first.done("-o json iam key create releases")?.json()?;
     let key = key["secret"].as_str().context("no API key")?;
@@ -161,6 +165,7 @@ fn check_forwarding(first: &Machine) -> Result<()> {
     Ok(())
 }
 
+/// Checks failed upgrades and a rollback on a three-machine cluster with a running guest.
 pub(crate) fn check(machines: &Machines, first: &Machine, second: &Machine) -> Result<()> {
     let before = guest(machines).context("no guest")?;
     let untouched = second.pid("chainfire-node02")?;
@@ -173,13 +178,13 @@ pub(crate) fn check(machines: &Machines, first: &Machine, second: &Machine) -> R
     ensure!(running(machines, "broken") == 0, "the broken build still runs");
     ensure!(
         second.pid("chainfire-node02")? == untouched,
-        "the second machine was touched"
+        "the second machine's Chainfire member was restarted"
     );
-    wait::until_ok("the first machine is well", 60, || {
+    wait::until_ok("the first machine is healthy", 60, || {
         first.hearth("status --local").ok().map(drop)
     })?;
 
-    // It fails on the last machine only.
+    // This build fails only on the last machine.
     let fussy = build(machines, "fussy", "case $3 in *node03*) exit 1 ;; esac")?;
     upgrade(fussy)
         .refused()?
@@ -192,7 +197,7 @@ pub(crate) fn check(machines: &Machines, first: &Machine, second: &Machine) -> R
         .len();
     ensure!(
         running(machines, "fussy") == 2 * each,
-        "{} servers run it",
+        "{} processes run the new build",
         running(machines, "fussy")
     );
     println!("{}", first.done("cluster releases")?.stdout);
@@ -204,6 +209,6 @@ pub(crate) fn check(machines: &Machines, first: &Machine, second: &Machine) -> R
         .ok()?
         .says(&["all machines run installed"])?;
     ensure!(running(machines, "fussy") == 0, "the other build still runs");
-    ensure!(guest(machines) == Some(before), "the guest was touched");
+    ensure!(guest(machines) == Some(before), "the guest was restarted");
     Ok(())
 }

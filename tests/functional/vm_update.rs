@@ -1,4 +1,5 @@
-//! A real guest is resized, renamed, migrated, rebooted and moved while stopped, with agents killed on the way.
+//! Resizes, renames, migrates and reboots a real guest, and moves it while it is stopped, with agents
+//! crashing at fail points.
 //!
 //! Covers: plasmavmc-vms::update, plasmavmc-vms::resize, plasmavmc-store::update, hearth::vm_update
 
@@ -9,7 +10,8 @@ use anyhow::{Context, Result, ensure};
 use hearth_tests::guest::{Console, dig};
 use hearth_tests::{Platform, leaks, store, wait};
 
-/// Online CPUs, memory in units of 128 MiB, and MiB of the root disk.
+/// Guest command that prints the number of online CPUs, the memory in units of 128 MiB, and the root disk's
+/// size in MiB.
 const SIZE: &str = "echo $(grep -c ^processor /proc/cpuinfo) $(grep -l online /sys/devices/system/memory/memory*/state | wc -l) \
     $(($(cat /sys/block/vda/size) / 2048))";
 
@@ -68,7 +70,7 @@ fn text(platform: &Platform, vm: &str, field: &str) -> Result<String> {
 fn says(platform: &Platform, vm: &str, command: &str, expected: &str) -> Result<()> {
     wait::until_ok(command, 60, || {
         let said = Console::open(platform.hearth(&format!("vm console {vm}")))?.run(command)?;
-        ensure!(said.trim().ends_with(expected), "it says `{said}`");
+        ensure!(said.trim().ends_with(expected), "the guest printed `{said}`");
         Ok(())
     })
 }
@@ -100,7 +102,7 @@ fn rename_and_shrink(platform: &Platform) -> Result<()> {
     let shown = platform.hearth(update).arg(&user_data).ok()?;
     shown.says(&["pending reboot", "cpus 2 -> 1", "name web -> www"])?;
     let address = platform.address("www")?.to_string();
-    wait::until_ok("the DNS record follows", 30, || {
+    wait::until_ok("the DNS record has the new name", 30, || {
         ensure!(
             dig("www.default.hearth.internal A")? == [address.clone()],
             "no new record"
@@ -125,11 +127,17 @@ fn rename_and_shrink(platform: &Platform) -> Result<()> {
     }
     ensure!(pending(platform, "www")? == before, "{}", platform.vm("www")?);
     says(platform, "www", SIZE, "2 5 768")?;
-    ensure!(platform.json("quota show")?["vcpus_used"] == 2, "freed too early");
+    ensure!(
+        platform.json("quota show")?["vcpus_used"] == 2,
+        "the vCPU quota was released before the reboot"
+    );
 
     platform.hearth("vm reboot www --wait").ok()?;
     ensure!(pending(platform, "www")?.is_empty(), "{}", platform.vm("www")?);
-    ensure!(platform.json("quota show")?["vcpus_used"] == 1, "not freed");
+    ensure!(
+        platform.json("quota show")?["vcpus_used"] == 1,
+        "the vCPU quota was not released"
+    );
     Console::open(platform.hearth("vm console www"))?.log_in("www")?;
     says(platform, "www", SIZE, "1 2 768")?;
     says(
@@ -148,7 +156,7 @@ fn move_stopped(platform: &Platform) -> Result<()> {
         let point = fail_points(platform, if on_source { &source } else { target })
             .join(format!("agent.migrate.{point}"));
         fs::write(&point, "")?;
-        // It may fail or succeed; the next attempt must succeed.
+        // The interrupted migration may fail or succeed, but a retry must succeed.
         platform.hearth("vm migrate www --wait").run()?;
         ensure!(!point.exists(), "not reached: {}", point.display());
         // Waits until the restarted agent has registered.
@@ -164,7 +172,7 @@ fn move_stopped(platform: &Platform) -> Result<()> {
     says(platform, "www", SIZE, "1 2 1024")?;
     says(platform, "www", "echo $(cat /data/file /data/boots)", "kept 3")?;
 
-    // The snapshot has come along through every move.
+    // The snapshot must have been carried along by every move.
     platform.hearth("vm stop www --wait").ok()?;
     platform.hearth("vm snapshot rollback www early --wait").ok()?;
     platform.hearth("vm start www --wait").ok()?;

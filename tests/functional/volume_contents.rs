@@ -1,4 +1,5 @@
-//! Files go into volumes and come out again, and a VM becomes an image, with a real guest and agents killed on the way.
+//! Uploads and downloads volumes and creates images from a VM, with a real guest and an agent that crashes at
+//! fail points.
 //!
 //! Covers: plasmavmc-agent::transfer, plasmavmc-vms::volume_contents, plasmavmc-vms::image_create,
 //! hearth::volume_contents
@@ -55,7 +56,7 @@ impl Test<'_> {
             .map(drop)
     }
 
-    /// A sparse file with `text` at its start, across a chunk boundary, and at its end.
+    /// Creates a sparse file with `text` at its start, across a chunk boundary, and at its end.
     fn create(&self, name: &str, size: u64, text: &str) -> Result<()> {
         let file = File::create(self.0.sandbox().path().join(name))?;
         for offset in [0, (4 << 20) - 1, size - text.len() as u64] {
@@ -64,9 +65,9 @@ impl Test<'_> {
         Ok(())
     }
 
-    /// The volume reads as this raw file, followed by zeros.
+    /// Downloads the volume and checks that it equals the raw file `name`, followed by zeros.
     fn volume_is(&self, name: &str) -> Result<()> {
-        wait::until_ok("the download", 60, || {
+        wait::until_ok("the download succeeds", 60, || {
             self.hearth("volume download data got --force").ok().map(drop)
         })?;
         let got = fs::metadata(self.0.sandbox().path().join("got"))?;
@@ -74,13 +75,14 @@ impl Test<'_> {
         self.run("qemu-img", &format!("compare -f raw -F raw got {name}"))
     }
 
-    /// Runs a command during which the agent dies at `point`, and waits until nothing is left of the transfer.
+    /// Runs a command that must fail because the agent crashes at `point`, and waits until the transfer is
+    /// cleaned up.
     fn crash(&self, point: &str, command: &str) -> Result<()> {
         let armed = agent(self.0, "fail-points").join(point);
         fs::write(&armed, "")?;
         self.hearth(command).refused()?;
         ensure!(!armed.exists(), "{point} was not reached");
-        wait::until_ok("the cleanup", 60, || {
+        wait::until_ok("the transfer is cleaned up", 60, || {
             self.0.hearth("status --local").ok()?;
             let find = Cmd::new("find")
                 .arg(agent(self.0, ""))
@@ -154,7 +156,7 @@ impl Test<'_> {
             .says(&["not stopped"])?;
         self.crash("agent.export.sent", "volume download data cut")?;
         self.volume_is("old")?;
-        // Not synced: the guest agent's freeze has to flush it.
+        // The file is deliberately not synced: the guest agent's freeze must flush it.
         self.guest("web", "echo from-the-image >/data/file")?;
         let image = self.0.json("image create golden --from-vm web")?;
         ensure!(!image.to_string().contains("was running"), "{image}");

@@ -1,4 +1,4 @@
-//! HA with local root disks: one node stalls while another is shut down on purpose.
+//! HA for VMs with local root disks: one node stalls while another is shut down cleanly.
 //!
 //! Covers: plasmavmc-guard, plasmavmc-core::fence, plasmavmc-agent::fencing, plasmavmc-agent::shutdown,
 //! plasmavmc-vms::failover, plasmavmc-store::failover, plasmavmc-store::shutdown, hearth::down, hearth::stop_guests
@@ -12,6 +12,7 @@ use nix::sys::signal::Signal;
 
 use super::{Disks, SMALL};
 
+/// The name and node of each VM. Only `plain` may be restarted on another node with a new root disk.
 const VMS: [(&str, &str); 4] = [
     ("protected", "node01"),
     ("snapshotted", "node01"),
@@ -42,7 +43,7 @@ fn ha_never_destroys_a_local_disk() -> Result<()> {
             })?;
         }
         stalled.iter().for_each(|pid| send(*pid, Signal::SIGSTOP));
-        let away = wait::until_ok("the restart", 120, || {
+        let away = wait::until_ok("`plain` restarts on node03", 120, || {
             ensure!(platform.vm("plain")?["node"] == "node03");
             Ok(())
         })
@@ -65,7 +66,7 @@ fn ha_never_destroys_a_local_disk() -> Result<()> {
     })
 }
 
-/// Returns what creating and updating the VMs printed.
+/// Creates and marks the VMs. Returns the warnings that the create and update commands printed.
 fn create(disks: &Disks<'_>) -> Result<Vec<String>> {
     let mut warnings = Vec::new();
     disks.run(&["node cordon node01", "node cordon node02", "node cordon node03"])?;
@@ -92,7 +93,7 @@ fn create(disks: &Disks<'_>) -> Result<Vec<String>> {
 fn recover(disks: &Disks<'_>) -> Result<()> {
     disks.0.is_healthy(90)?;
     for (vm, _) in VMS {
-        wait::until_ok("the guest runs by itself", 120, || {
+        wait::until_ok("the guest starts without a request", 120, || {
             disks.0.guest(&super::text(&disks.0.vm(vm)?, "id")?)?;
             disks.0.settled(vm, "running", 0)
         })?;
@@ -109,7 +110,8 @@ fn recover(disks: &Disks<'_>) -> Result<()> {
     disks.starts_with("plain", 7)
 }
 
-/// The first step of `hearth down`. The other nodes may follow without a quorum to tell.
+/// Runs the first step of `hearth down` and checks that it already records the shutdown as planned. The other
+/// nodes may shut down next, and there would then be no quorum to record it.
 fn stop_guests(disks: &Disks<'_>) -> Result<()> {
     let is_waiting = |vm| {
         Ok::<_, anyhow::Error>(

@@ -1,4 +1,4 @@
-//! Disks that are missing, as when their file system is not mounted.
+//! Disks that are missing on their node, for example because their file system is not mounted.
 //!
 //! Covers: plasmavmc-agent::disks, plasmavmc-agent::presence, plasmavmc-agent::holdings, plasmavmc-store::disks
 
@@ -75,7 +75,7 @@ fn late_mount(disks: &Disks<'_>) -> Result<()> {
         "{created}"
     );
 
-    // To a running agent, this looks as a mount does.
+    // To a running agent, this atomic exchange looks like a mount.
     let here = nix::fcntl::AT_FDCWD;
     let exchange = nix::fcntl::RenameFlags::RENAME_EXCHANGE;
     nix::fcntl::renameat2(here, &away, here, &agent, exchange)?;
@@ -117,7 +117,8 @@ fn lost_files(disks: &Disks<'_>, backup: &str) -> Result<()> {
     disks.run(&["status"])
 }
 
-/// The resize cannot finish, and must not keep the volume from being refilled.
+/// The resize of a lost volume cannot finish, but must not block an upload that replaces the volume's
+/// contents.
 fn lost_during_resize(disks: &Disks<'_>) -> Result<()> {
     disks.run(&["volume create grown --size 8MiB --wait"])?;
     let id = super::text(&disks.0.json("volume show grown")?, "id")?;
@@ -138,7 +139,8 @@ fn lost_firmware_state(disks: &Disks<'_>) -> Result<()> {
     ];
     disks.run(&["vm stop web --force --wait", "vm snapshot create web bios --wait"])?;
     disks.run(&boot)?;
-    // A rollback removes the variables on purpose.
+    // A rollback to the BIOS snapshot removes the UEFI variables deliberately, so this does not count as a
+    // loss.
     disks.run(&["vm snapshot rollback web bios --wait"])?;
     disks.run(&boot)?;
     let variables = disks.root("web")?.with_file_name("efivars.fd");

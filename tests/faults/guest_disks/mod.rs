@@ -1,5 +1,5 @@
-//! The only copy of a guest's disk is never replaced or destroyed unasked. The tests write to the disks from outside, so no
-//! guest has to boot.
+//! The only copy of a guest's disk must never be replaced or destroyed without an explicit request. These
+//! tests write to the disks from the host, so no guest has to boot.
 
 mod ha;
 mod missing;
@@ -13,9 +13,11 @@ use hearth_tests::{Cmd, Platform, wait};
 use serde_json::Value;
 
 const SMALL: &str = "--image tiny --cpus 1 --memory 128MiB --disk 1GiB --wait";
-/// Where root disks are marked: beyond anything that the guest writes.
+/// Offset and length of the mark on a root disk, in `qemu-io` syntax. The range is beyond anything that the
+/// guest writes.
 const MARK: &str = "1000M 64k";
 
+/// Helpers that mark and inspect the disks of a platform's VMs.
 struct Disks<'a>(&'a Platform);
 
 fn text(value: &Value, field: &str) -> Result<String> {
@@ -52,7 +54,7 @@ impl Disks<'_> {
         Ok(self.0.data().join(directory).join("disk.qcow2"))
     }
 
-    /// Stops a VM and marks its root disk.
+    /// Stops a VM and fills the marked range of its root disk with `byte`.
     fn mark(&self, vm: &str, byte: u8) -> Result<()> {
         self.run(&[&format!("vm stop {vm} --force --wait")])?;
         Cmd::new("qemu-io")
@@ -63,7 +65,7 @@ impl Disks<'_> {
             .map(drop)
     }
 
-    /// The VM starts, and its root disk has this mark.
+    /// Starts a VM and checks that its root disk is marked with `byte`.
     fn starts_with(&self, vm: &str, byte: u8) -> Result<()> {
         self.run(&[&format!("vm start {vm} --wait")])?;
         Cmd::new("qemu-io")
@@ -95,14 +97,14 @@ impl Disks<'_> {
         text(&self.0.json("backup list")?[0], "id")
     }
 
-    /// Waits until `hearth status` says all of this.
+    /// Waits until the output of `hearth status` contains all of `words`.
     fn status_says(&self, words: &[&str]) -> Result<()> {
-        wait::until_ok("the findings", 60, || {
+        wait::until_ok("the status reports the findings", 60, || {
             self.hearth("-o json status").run()?.says(words).map(drop)
         })
     }
 
-    /// `NAME REASON` of each trash item.
+    /// Checks the trash against `expected`, which has one `NAME REASON` string for each item.
     fn trash_is(&self, expected: &[&str]) -> Result<()> {
         let items = self.0.json("trash list")?;
         let line = |item| Ok(format!("{} {}", text(item, "name")?, text(item, "reason")?));

@@ -1,4 +1,4 @@
-//! Deleted and overwritten disks come back from the trash.
+//! Deleted and overwritten disks can be restored from the trash.
 //!
 //! Covers: plasmavmc-agent::trash, plasmavmc-vms::trash, plasmavmc-store::trash, hearth::trash
 
@@ -23,7 +23,7 @@ fn deleted_and_replaced_disks_are_restored_from_the_trash() -> Result<()> {
         overwritten_vm(&disks).context("an overwritten VM")?;
         shared_root(&disks).context("a shared root disk")?;
         volumes(&disks).context("volumes")?;
-        short_of_space(&disks).context("short of space")
+        short_of_space(&disks).context("low disk space")
     })
 }
 
@@ -87,7 +87,7 @@ fn overwritten_vm(disks: &Disks<'_>) -> Result<()> {
     disks.run(&["trash restore web --overwrite"])?;
     disks.starts_with("web", 3)?;
     disks.volume_has("data", 3)?;
-    wait::until_ok("the swapped disks", 30, || {
+    wait::until_ok("the swapped disks are in the trash", 30, || {
         ensure!(disks.0.json("trash show web")?["volumes"][0] == "data");
         Ok(())
     })?;
@@ -116,6 +116,7 @@ fn shared_root(disks: &Disks<'_>) -> Result<()> {
     disks.run(&[&format!("vm create db {SMALL} --volume-class shared")])?;
     disks.mark("db", 4)?;
     let before = disks.0.vm("db")?;
+    // Another VM takes the address while `db` is in the trash.
     let heir = format!("vm create heir {SMALL} --address {}", text(&before, "address")?);
     disks.run(&["vm delete db --wait", &heir, "trash restore db"])?;
     let after = disks.0.vm("db")?;
@@ -140,14 +141,17 @@ fn volumes(disks: &Disks<'_>) -> Result<()> {
     disks.upload("former", 5)?;
     disks.run(&["trash restore former --overwrite"])?;
     disks.volume_has("former", 3)?;
-    wait::until_ok("the swapped disk", 30, || disks.trash_is(&["former replaced"]))
+    wait::until_ok("the swapped disk is in the trash", 30, || {
+        disks.trash_is(&["former replaced"])
+    })
 }
 
+/// The trash is emptied when space runs low, and a volume can be purged even on a full file system.
 fn short_of_space(disks: &Disks<'_>) -> Result<()> {
     disks.run(&["volume delete former --wait"])?;
     let filler = disks.0.data().join("agent-node01/volumes/filler");
     fs::write(&filler, vec![1; 32 << 20])?;
-    wait::until_ok("the trash yields", 30, || disks.trash_is(&[]))?;
+    wait::until_ok("the trash is emptied", 30, || disks.trash_is(&[]))?;
     Cmd::new("dd")
         .words("if=/dev/zero bs=1M")
         .arg(format!("of={}", filler.display()))

@@ -1,4 +1,4 @@
-//! Local disks migrate, move and are replicated under a writing guest, with crashes and full disks.
+//! Migration, moves and replication of local disks while the guest writes, with crashes and full disks.
 
 mod moves;
 mod replication;
@@ -12,11 +12,12 @@ use hearth_tests::{Cmd, Platform, wait};
 
 use super::fail_points::folder;
 
-/// Two nodes with the pool `fast`, in which each has a small file system.
+/// A two-node cluster with the storage pool `fast`, which is a small file system on each node.
 struct Nodes<'a>(&'a Platform);
 
 impl<'a> Nodes<'a> {
-    /// Starts them with the VM `vm` on node01. It has the volume `data`, and `log` in the pool.
+    /// Starts the cluster with the VM `vm` on node01. The VM has the volume `data` in the default pool and
+    /// `log` in `fast`.
     fn start(platform: &'a Platform) -> Result<(Self, Writer)> {
         let nodes = Self::start_without_volumes(platform)?;
         nodes.run(&[
@@ -70,7 +71,7 @@ impl<'a> Nodes<'a> {
         self.0.hearth(words).refused()?.says(&[why]).map(drop)
     }
 
-    /// The guest reads the same from the files.
+    /// Restarts the VM and checks that the guest reads the expected contents from the disk files.
     fn restart(&self, writer: &mut Writer) -> Result<()> {
         self.run(&["vm stop vm --force --wait", "vm start vm --wait-for running"])?;
         writer.check()
@@ -93,7 +94,8 @@ impl<'a> Nodes<'a> {
         resize(1 << 20).map(drop)
     }
 
-    /// Runs `work`, in which a service exits at a fail point. Returns when it is back and no operation is left.
+    /// Runs `work`, during which `service` must exit at the fail point `point`. Returns once the service has
+    /// restarted and all operations have finished.
     fn crashing(&self, service: &str, point: &str, work: impl FnOnce() -> Result<()>) -> Result<()> {
         let file = folder(self.0, service).join(point);
         fs::write(&file, "")?;
@@ -122,7 +124,8 @@ impl<'a> Nodes<'a> {
         })
     }
 
-    /// Waits until the active layers are in just these directories, with the ids left out.
+    /// Waits until the active layers are in exactly the `expected` directories. Each path is truncated before
+    /// its UUID.
     fn has_disks(&self, expected: &[&str]) -> Result<()> {
         wait::until_ok("the old copies are gone", 90, || {
             let found = Cmd::new("find")

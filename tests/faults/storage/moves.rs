@@ -1,3 +1,5 @@
+//! Moves local disks between nodes, pools and storage classes while the guest writes to them.
+//!
 //! Covers: plasmavmc-agent::storage, plasmavmc-agent::copy, plasmavmc-vms::disk_move, plasmavmc-vms::pools,
 //! plasmavmc-store::storage, plasmavmc-core::storage, hearth::storage, hearth::local_disk, hearth::pools
 
@@ -60,10 +62,10 @@ fn a_restore_keeps_pools(nodes: &Nodes<'_>) -> Result<()> {
             .map(str::to_owned)
             .collect())
     };
-    // In the default pool, the root disk is no volume.
+    // In the default pool, the root disk is not a separate volume.
     for (option, pool, count) in [("", "fast", 3), ("--pool default", "default", 2)] {
         nodes.run(&["vm delete pooled --purge --wait"])?;
-        hearth_tests::wait::until("its disks go with the VM", 60, || {
+        hearth_tests::wait::until("the VM's volumes are deleted", 60, || {
             Ok(volumes()?.is_empty().then_some(()))
         })?;
         nodes.run(&[&format!("{restore} {option}")])?;

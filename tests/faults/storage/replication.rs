@@ -1,3 +1,5 @@
+//! Replication of VMs with local disks: incremental runs, failover, and protection of the last copy.
+//!
 //! Covers: plasmavmc-agent::storage, plasmavmc-vms::replication, plasmavmc-store::storage, plasmavmc-core::storage,
 //! hearth::replication, hearth::storage
 
@@ -10,7 +12,7 @@ use super::Nodes;
 const MIB: u64 = 1 << 20;
 
 impl Nodes<'_> {
-    /// Returns the bytes that a run has sent.
+    /// Runs one replication and returns the number of bytes transferred.
     fn replicate(&self) -> Result<u64> {
         let run = &self.0.json("vm replication run vm --wait")?["last_run"];
         println!("{run}");
@@ -18,7 +20,8 @@ impl Nodes<'_> {
         run["transferred_bytes"].as_u64().context("no bytes")
     }
 
-    /// Kills the agent, the guard and the guest of the VM's node, and keeps them down during `work`.
+    /// Simulates a power cut: kills the node's agent and guard and all guests, and keeps them down during
+    /// `work`.
     fn without_power(&self, node: &str, work: impl FnOnce() -> Result<()>) -> Result<()> {
         let platform = self.0;
         let supervisor = self.0.pid("supervisor")?;
@@ -54,7 +57,8 @@ fn after_a_power_cut_a_vm_has_lost_only_what_followed_its_last_replica() -> Resu
             writer.fill(0..blocks, 8)?;
             ensure!(nodes.replicate()? == 2 * blocks as u64 * (16 << 10));
         }
-        // Without bitmaps, chunks of 4 MiB are compared: one of each volume has changed, and the other is now zero.
+        // The restart drops the dirty bitmaps, so 4 MiB chunks are compared. In each volume one chunk has
+        // changed and the other is now all zeros.
         writer.fill(0..1, 9)?;
         writer.fill(256..512, 0)?;
         nodes.restart(&mut writer)?;
@@ -66,7 +70,8 @@ fn after_a_power_cut_a_vm_has_lost_only_what_followed_its_last_replica() -> Resu
         nodes.replicate()?;
         let replica = writer.expected.clone();
 
-        // This run gets the root disk and `data` across, but not `log`, so none of it may count.
+        // This run transfers the root disk and `data` but fails on `log`, so the replica must not include any
+        // of it.
         writer.write()?;
         writer.fill(0..256, 10)?;
         let latest = std::mem::replace(&mut writer.expected, replica);
@@ -88,11 +93,11 @@ fn after_a_power_cut_a_vm_has_lost_only_what_followed_its_last_replica() -> Resu
             "{after}"
         );
 
-        // The returning node gets the new replica, and keeps the superseded disks.
+        // When the old node returns, it receives the new replica and keeps the superseded disks.
         wait::until("the new replica", 120, || {
             Ok((platform.json("vm replication show vm")?["ready"] == true).then_some(()))
         })?;
-        // What `node remove` decides by, without waiting for a sweep.
+        // `node remove` relies on the claimed bytes, so they must be current without waiting for a sweep.
         let claimed = || anyhow::Ok(platform.json("node cordon node01")?["disk_bytes_claimed"].as_u64());
         ensure!(claimed()? >= Some(17 * MIB), "the replica claims no space");
         platform
@@ -151,7 +156,7 @@ fn no_request_costs_the_replica_of_a_lost_volume() -> Result<()> {
         writer.fill(0..64, 8)?;
         nodes.run(&["vm replication set vm --every 1d --wait"])?;
 
-        // The volume disappears under the running guest, and comes back.
+        // The volume's directory disappears while the guest runs, and later reappears.
         let log = platform.json("volume show log")?["id"].take();
         let log = nodes
             .pool()
@@ -160,7 +165,7 @@ fn no_request_costs_the_replica_of_a_lost_volume() -> Result<()> {
         let away = nodes.pool().join("node01/away");
         let status = || platform.hearth("-o json status").run();
         std::fs::rename(&log, &away)?;
-        wait::until_ok("the finding", 60, || {
+        wait::until_ok("the missing disk is reported", 60, || {
             status()?.says(&["disk-missing", "default/vm lacks"]).map(drop)
         })?;
         for request in [
@@ -171,7 +176,7 @@ fn no_request_costs_the_replica_of_a_lost_volume() -> Result<()> {
         ] {
             nodes.refuses(request, "only copy")?;
         }
-        // The guest still has it open, so its latest writes can be saved.
+        // The guest still has the file open, so its latest writes can be replicated and backed up.
         writer.fill(0..32, 9)?;
         nodes.run(&["vm replication run vm --wait", "backup create vm --wait"])?;
         std::fs::rename(&away, &log)?;
@@ -180,7 +185,8 @@ fn no_request_costs_the_replica_of_a_lost_volume() -> Result<()> {
             Ok(())
         })?;
 
-        // If the request comes before the node's next report, its job must refuse it.
+        // If the request arrives before the node has reported the loss, the restore job itself must refuse
+        // it.
         std::fs::remove_dir_all(&log)?;
         nodes.refuses(&restore, "only copy")?;
         nodes.run(&["vm stop vm --force --wait"])?;
@@ -241,11 +247,9 @@ fn replication_survives_crashes_and_follows_its_schedule() -> Result<()> {
         let (nodes, mut writer) = Nodes::start(platform)?;
         let shown = || platform.json("vm replication show vm");
         let caught_up = || {
-            wait::until(
-                "the run",
-                120,
-                || Ok((shown()?["pending"] == false).then_some(())),
-            )
+            wait::until("the replication run has finished", 120, || {
+                Ok((shown()?["pending"] == false).then_some(()))
+            })
         };
         nodes.run(&["vm replication set vm --every 1m --wait"])?;
         for (node, point) in [
@@ -280,11 +284,11 @@ fn replication_survives_crashes_and_follows_its_schedule() -> Result<()> {
         })?;
         ensure!(shown()?["last_run"]["transferred_bytes"] == 0);
         nodes.crashing("agent-node02", "agent.replica.promoting", || {
-            // The failover finds this detachment unfinished.
+            // Stopping the agent leaves this detach unfinished when the failover starts.
             send(platform.pid("agent-node01")?, Signal::SIGSTOP);
             nodes.run(&["volume detach log"])?;
             nodes.without_power("node01", || {
-                wait::until_ok("the finding", 300, || {
+                wait::until_ok("the replication lag is reported", 300, || {
                     platform
                         .hearth("-o json status")
                         .run()?

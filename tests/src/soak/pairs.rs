@@ -1,4 +1,4 @@
-//! Every ordered pair of actions, and the steps that bring a VM into the state that a pair needs.
+//! Enumerates the ordered pairs of actions, and brings a VM into the state that each pair needs.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -10,9 +10,10 @@ use super::model::{Model, Power, Storage};
 use super::project::Project;
 use super::script::{Item, Pair, Step};
 
-/// Pairs that share a VM. More would save little, and lengthen the script of a failure.
+/// Maximum number of pairs that share one VM. A larger batch would save little time and would lengthen the
+/// script of a failure.
 const BATCH: usize = 24;
-/// Higher than the serial number of any real name.
+/// Serial number for requests that are only simulated on the model. It is higher than that of any real name.
 const PLANNED: u32 = 1 << 30;
 
 /// Which pairs to run.
@@ -50,7 +51,8 @@ fn shard(text: &str) -> Result<(usize, usize)> {
 }
 
 impl Selection {
-    /// A pair is left out only if its first action has no effect in its state, or there is nothing to cancel.
+    /// Returns the selected pairs of this shard, in batches. Apart from the filters, a pair is omitted only
+    /// if its first action has no effect in its power state, or if it has nothing to cancel.
     pub(super) fn batches(&self) -> Vec<Vec<Pair>> {
         let default = if self.all_actions {
             Action::value_variants()
@@ -91,7 +93,8 @@ impl Selection {
     }
 }
 
-/// The fewest actions after which the pair's first action must succeed. If possible its second must too, and a volume is attached.
+/// Searches the model breadth-first for the shortest sequence of actions after which the pair's first action
+/// must succeed. Prefers a state in which the second action must succeed too and a volume is attached.
 fn preparation(model: &Model, pair: Pair) -> Option<Vec<Action>> {
     use Action::{Attach, CreateVolume, ForceStop, Pause, Resume, Start, Undelete, Unrescue};
     let common = [
@@ -166,7 +169,7 @@ impl Project<'_> {
     pub(super) fn run_pair(&mut self, pair: Pair) -> Result<()> {
         let Pair { first, second, .. } = pair;
         self.prepare(pair)?;
-        // A return to saved contents shows only if the disks have changed since.
+        // A rollback or an overwrite is observable only if the disks have changed since they were saved.
         let vm = &self.model.vm;
         let is_unchanged = |action| match action {
             Action::Rollback => vm.snapshots.last().is_some_and(|saved| saved.root == vm.root),
@@ -188,7 +191,7 @@ impl Project<'_> {
             self.write_if_running()?;
             self.run(&second.into())?;
         }
-        // What is in the trash, a paused guest's memory, a snapshot or a backup is checked by using it.
+        // Verify the contents of the trash, a paused guest's memory, snapshots and backups by using them.
         self.run_if_allowed(&[Action::UndeleteVolume, Action::Undelete, Action::Resume])?;
         for (saves, reads) in [
             (Action::Snapshot, Action::CloneSnapshot),

@@ -1,4 +1,4 @@
-//! A project with one VM under test, from its creation to the check that nothing of it is left.
+//! A project with one VM under test, from its creation to the final check for leftover resources.
 
 use std::collections::BTreeMap;
 
@@ -21,13 +21,14 @@ pub(super) struct Project<'a> {
     pub(super) number: usize,
     pub(super) api: Api,
     pub(super) model: Model,
-    /// What the API showed at the last check.
+    /// The API's listing at the last check.
     pub(super) listing: Listing,
-    /// The node of each guest at its last check, and how often that had booted.
+    /// By VM id: the VM's node at the last check, and that node's boot count.
     pub(super) hosts: BTreeMap<String, (String, u32)>,
-    /// By their names in the model.
+    /// Backup ids, by the backup's name in the model.
     pub(super) backup_ids: BTreeMap<String, String>,
-    /// The guest was paused during a detach, which failed. It may still drop the volume, which its agent then attaches again.
+    /// Set when a detach failed while the guest was paused. The guest may still release the volume later, and
+    /// the node agent then attaches it again.
     pub(super) may_drop_volume: bool,
     lane: String,
     serial: u32,
@@ -42,7 +43,7 @@ fn connect(cluster: &Cluster<'_>, number: usize) -> Result<Api> {
 }
 
 impl<'a> Project<'a> {
-    /// An empty project. Its first step must be [`Step::Create`].
+    /// Creates an empty project. Its first step must be [`Step::Create`].
     pub(super) fn new(cluster: &'a Cluster<'a>, lane: &str) -> Result<Project<'a>> {
         let number = cluster.create_project()?;
         Ok(Project {
@@ -59,7 +60,7 @@ impl<'a> Project<'a> {
         })
     }
 
-    /// Call this when a server may have gone.
+    /// Connects again. Call this when a server may have gone down.
     pub(super) fn reconnect(&mut self) -> Result<()> {
         self.api = connect(self.cluster, self.number)?;
         Ok(())
@@ -92,7 +93,7 @@ impl<'a> Project<'a> {
     }
 
     fn create(&mut self, storage: Storage) -> Result<()> {
-        // Servers learn of a new project by a watch.
+        // Servers learn of a new project asynchronously, through a watch.
         poll(LIMIT_S, || self.api.get("quota"))?;
         for (group, last) in [("closed", CONTROL_PORT), ("open", SERVICE_PORT)] {
             let rule =
@@ -116,7 +117,8 @@ impl<'a> Project<'a> {
         self.write(0)
     }
 
-    /// Does nothing unless the guest runs.
+    /// Makes the guest write to each of its disks, and updates the model. Does nothing unless the guest is
+    /// running.
     pub(super) fn write(&mut self, seed: u32) -> Result<()> {
         if self.model.vm.power != Power::Running {
             return Ok(());
@@ -134,7 +136,8 @@ impl<'a> Project<'a> {
         for (serial, disk) in [("", &mut vm.root)].into_iter().chain(volumes) {
             for write in disk.random_writes(&mut rng) {
                 guest.write(serial, &write)?;
-                // A trim is advice, which QEMU ignores while it mirrors a disk. What the guest reads next must stay.
+                // A trim is advisory, and QEMU ignores it while mirroring a disk. The model adopts whichever
+                // contents the guest reads next, and these must then persist.
                 let is_ignored =
                     matches!(write.fill, Fill::Trim) && disk.check(&guest.read(serial)?, "").is_ok();
                 if !is_ignored {
@@ -145,13 +148,13 @@ impl<'a> Project<'a> {
         Ok(())
     }
 
-    /// The operation, once it has ended.
+    /// Returns the operation if it has finished.
     pub(super) fn ended(&self, id: &str) -> Result<Option<Value>> {
         let operation = self.api.get(&format!("operations/{id}"))?;
         Ok(matches!(text(&operation["state"]), "done" | "failed").then_some(operation))
     }
 
-    /// Waits for the operation in a response, which must succeed.
+    /// Waits for the operation that `response` refers to, and fails unless it succeeds.
     pub(super) fn complete(&self, response: &Value) -> Result<()> {
         let id = text(&response["operation"]);
         let operation = poll(LIMIT_S, || {
@@ -191,12 +194,13 @@ impl<'a> Project<'a> {
             for item in &items {
                 self.api.delete(&format!("trash/{}", text(&item["id"])))?;
             }
-            ensure!(items.is_empty(), "the trash keeps items: {items:?}");
+            ensure!(items.is_empty(), "the trash is not empty: {items:?}");
             Ok(())
         })
     }
 
-    /// Lets the guest read its disks once more, and deletes everything.
+    /// Verifies the guest's disks a last time, deletes everything, and checks that no quota or operation is
+    /// left.
     pub(super) fn finish(&mut self) -> Result<()> {
         self.run_if_allowed(&[Action::Undelete, Action::Start, Action::Resume])?;
         self.check()?;
@@ -216,7 +220,7 @@ impl<'a> Project<'a> {
         Ok(())
     }
 
-    /// Deletes what the API lists, whatever the model says.
+    /// Deletes every resource that the API lists, regardless of the model.
     pub(super) fn clear(&self) -> Result<()> {
         for vm in self.api.list("vms")? {
             self.purge("vms", text(&vm["name"]))?;
@@ -231,7 +235,10 @@ impl<'a> Project<'a> {
         }
         poll(LIMIT_S, || {
             let volumes = self.api.list("volumes")?;
-            ensure!(volumes.is_empty(), "deleted volumes stay: {volumes:?}");
+            ensure!(
+                volumes.is_empty(),
+                "deleted volumes are still listed: {volumes:?}"
+            );
             Ok(())
         })?;
         for backup in self.api.list("backups")? {

@@ -1,4 +1,5 @@
-//! Random scripts: a few lanes of requests, between the events of an operator's life.
+//! Generates random scripts: several lanes of requests, interleaved with cluster events such as joins,
+//! reboots and faults.
 
 use clap::ValueEnum;
 use rand::seq::SliceRandom;
@@ -16,10 +17,11 @@ const LANES: [(&str, Storage); 4] = [
     ("c", Storage::Shared),
     ("d", Storage::Local),
 ];
-/// Of each lane, between two events.
+/// Number of steps that each lane runs between two events.
 const STEPS: usize = 5;
 
-/// One script has every event: the cluster grows to three machines, suffers each fault, shrinks to one machine and grows again.
+/// Generates a script that contains every event: the cluster grows to three machines, suffers each fault,
+/// shrinks to one machine and grows again.
 pub(super) fn script(seed: u64, has_events: bool) -> Vec<Line> {
     let mut generator = Generator {
         rng: Rng::seed_from_u64(seed),
@@ -53,14 +55,15 @@ pub(super) fn script(seed: u64, has_events: bool) -> Vec<Line> {
     script
 }
 
-/// It assumes that every request succeeds. Where one does not, some later ones are refused, which tests that too.
+/// Generates steps on the assumption that every request succeeds. If one fails, some later requests are
+/// refused, which tests the refusals too.
 struct Generator {
     rng: Rng,
     serial: u32,
 }
 
 impl Generator {
-    /// `None` is a crash during a request.
+    /// Returns the events in random order, each with its machine. `None` stands for a crash during a request.
     fn events(&mut self) -> Vec<Option<(Event, usize)>> {
         let mut machines = [1, 2, 3];
         machines.shuffle(&mut self.rng);
@@ -99,7 +102,8 @@ impl Generator {
             return Step::Switch;
         }
         let mut items = vec![self.request(model, &[])];
-        // What a VM's snapshots include after the trash is read from the API, before the next step.
+        // An undelete runs alone, because the model learns only from the API, before the next step, which
+        // volumes the VM's snapshots still include.
         let most = if matches!(items[0], Item::Request(Action::Undelete, _)) {
             1
         } else {
@@ -113,7 +117,7 @@ impl Generator {
             items.push(if cancels {
                 Item::Request(Action::Cancel, 0)
             } else {
-                // A refusal of this would leave the lane without a VM.
+                // If an undelete were refused here, the lane would be left without a VM.
                 self.request(model, &[Action::Undelete])
             });
         }
@@ -121,7 +125,7 @@ impl Generator {
     }
 
     fn crash(&mut self, model: &mut Model) -> Step {
-        // The outcome of these is in a response, which the crash may lose.
+        // These actions report their outcome only in the HTTP response, which the crash may lose.
         let request = self.request(model, &[Action::Upload, Action::Image]);
         Step::Group(vec![
             request,
@@ -130,7 +134,8 @@ impl Generator {
         ])
     }
 
-    /// The main actions are twice as likely, and a VM is mostly running.
+    /// Picks a request that the model allows, and applies it to `model`. The main actions are twice as likely
+    /// as the others, and recovery actions are weighted so that the VM is usually running.
     fn request(&mut self, model: &mut Model, except: &[Action]) -> Item {
         let recoveries = [Action::Start, Action::Resume, Action::Undelete, Action::Unrescue].repeat(6);
         let actions = [Action::value_variants(), Action::MAIN, &recoveries].concat();

@@ -15,7 +15,7 @@ const ZONE: &str = "soak.test";
 /// Each database and mode has regions of its own, which FlareDB spreads over its stores.
 const DATABASES: [&str; 2] = ["soak-a", "soak-b"];
 
-/// `None` stands for what was deleted.
+/// The expected database keys and DNS records. A value of `None` means that the entry was deleted.
 #[derive(Default)]
 pub(super) struct Records {
     round: u32,
@@ -32,14 +32,15 @@ impl Records {
         Ok(Records::default())
     }
 
-    /// The gateway of an earlier release learns of a new database only after its creation has returned.
+    /// Waits until the databases accept requests. The gateway of an earlier release learns of a new database
+    /// only after the create request has returned.
     pub(super) fn wait_until_served(api: &Api) -> Result<()> {
         DATABASES
             .iter()
             .try_for_each(|name| poll(LIMIT_S, || api.delete(&format!("databases/{name}/keys/k0"))).map(drop))
     }
 
-    /// Adds, overwrites and deletes some.
+    /// Runs one round of changes that add, overwrite and delete keys and records.
     pub(super) fn change(&mut self, api: &Api) -> Result<()> {
         self.round += 1;
         let round = self.round;
@@ -68,7 +69,8 @@ impl Records {
         Ok(())
     }
 
-    /// Waits while the database is unavailable, but not for a wrong value to change.
+    /// Compares the keys and records with the model. A key is retried while the database is unavailable, but
+    /// a wrong value fails at once.
     pub(super) fn check(&self, api: &Api, name_server: &Machine) -> Result<()> {
         for (path, expected) in &self.keys {
             let seen = poll(LIMIT_S, || {
@@ -98,7 +100,8 @@ impl Records {
     }
 }
 
-/// The first A record of a name, from a machine's own name server. `dig` would cost more than the step that is checked.
+/// Resolves the first A record of `name` at the machine's own name server. The query is built by hand,
+/// because running `dig` would cost more than the step that is being checked.
 pub(super) fn resolve(machine: &Machine, name: &str) -> Result<Option<Ipv4Addr>> {
     let mut query = vec![0, 1, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     for label in name.split('.') {

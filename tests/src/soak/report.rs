@@ -1,4 +1,4 @@
-//! What a run has done and found.
+//! The journal of a soak run: the executed script lines, counters and failures.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -11,12 +11,13 @@ use super::script::Line;
 pub(super) struct Failure {
     pub(super) step: String,
     pub(super) message: String,
-    /// What led to it.
+    /// The script lines that led to the failure.
     pub(super) script: Vec<Line>,
 }
 
 impl Failure {
-    /// A message starts with what is wrong, and has names and numbers only after a colon.
+    /// Returns the message up to its first colon. By convention this part says what is wrong, and names and
+    /// numbers follow the colon.
     pub(super) fn kind(&self) -> &str {
         self.message.split(':').next().unwrap_or_default()
     }
@@ -25,7 +26,7 @@ impl Failure {
 pub(super) struct Journal {
     start: Instant,
     is_verbose: bool,
-    /// With the project of each.
+    /// The executed lines, each with the number of its project, if it has one.
     lines: Mutex<Vec<(Option<usize>, Line)>>,
     counts: Mutex<BTreeMap<&'static str, usize>>,
     failures: Mutex<Vec<Failure>>,
@@ -73,7 +74,7 @@ impl Journal {
         self.print(None, &counts.join(", "));
     }
 
-    /// The script of a project's failure leaves out the other projects.
+    /// Records a failure. If it belongs to a project, its script omits the lines of other projects.
     pub(super) fn fail(&self, project: Option<usize>, step: &str, error: &anyhow::Error) {
         if super::interrupt::is_requested() {
             return;

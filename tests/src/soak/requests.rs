@@ -13,16 +13,18 @@ use super::model::{Request, Storage};
 use super::project::Project;
 use super::{LIMIT_S, POLL, poll};
 
-/// How long an upload holds back its body, so that the next request arrives while it runs.
+/// How long an upload delays its body, so that the next request arrives while the upload is running.
 const OVERLAP: Duration = Duration::from_millis(100);
-/// How often a guest writes during one operation.
+/// Maximum number of times that a guest writes during one operation.
 const WRITE_ROUNDS: u32 = 4;
+/// A well-formed id that matches no resource.
 const NO_ID: &str = "00000000-0000-7000-8000-000000000000";
 
+/// A submitted request whose outcome may not be known yet.
 pub(super) enum Pending {
     Ended(Outcome),
     Operation(String),
-    /// The work is done within the HTTP request.
+    /// A transfer that runs within the HTTP request, on its own thread.
     Transfer(JoinHandle<Result<Response>>),
 }
 
@@ -30,12 +32,13 @@ pub(super) enum Pending {
 pub(super) enum Outcome {
     Refused(String),
     Failed(String),
-    /// With the body of a transfer's response.
+    /// Holds the response body for a transfer, and is empty otherwise.
     Done(Vec<u8>),
 }
 
 impl Project<'_> {
-    /// Returns once the request is accepted or refused. `previous` is what `cancel` applies to.
+    /// Sends the request and returns once it is accepted or refused. A `cancel` request applies to
+    /// `previous`.
     pub(super) fn submit(&mut self, request: &Request, previous: Option<&Pending>) -> Result<Pending> {
         let method = request.action.route().0;
         let path = self.path(request, previous)?;
@@ -66,7 +69,8 @@ impl Project<'_> {
                 exchange.finish()?
             }
             Action::Image => {
-                // The response comes at the end. Only a new operation shows that the request has been accepted.
+                // The response arrives only when the image is complete, so a new operation is the only sign
+                // that the request was accepted.
                 let count = || {
                     anyhow::Ok(
                         self.api
@@ -109,7 +113,7 @@ impl Project<'_> {
         })
     }
 
-    /// With `writes`, the guest keeps writing meanwhile.
+    /// Waits for the request to finish. If `writes` is set, the guest keeps writing in the meantime.
     pub(super) fn outcome(&mut self, pending: Pending, writes: bool) -> Result<Outcome> {
         let id = match pending {
             Pending::Ended(outcome) => return Ok(outcome),
@@ -188,8 +192,9 @@ impl Project<'_> {
             .to_owned())
     }
 
+    /// Returns the request body that moves `volume` to the other storage class.
     fn other_storage(&self, request: &Request, volume: &str) -> Value {
-        // A deleted VM would not get back a volume that has gone to another node.
+        // A restored VM would not get back a volume that moved to another node while the VM was in the trash.
         let is_local = self.listing.volume(volume)["class"] == "shared" && !request.is_vm_deleted;
         json!({ "class": if is_local { "local" } else { "shared" }, "node": is_local.then(|| &self.listing.vm(&self.model.vm.name)["node"]).filter(|_| self.listing.volume(volume)["vm"].is_null()) })
     }

@@ -1,4 +1,5 @@
-//! Runs scripts. Lanes work side by side, each in its own project; an event or a crash waits for all of them.
+//! Runs scripts. Lanes run in parallel, each in its own project. An event or a crash starts only after all
+//! lanes have finished their earlier steps.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -15,15 +16,15 @@ use super::{interrupt, lock};
 
 pub(super) struct Runner<'a> {
     pub(super) cluster: &'a Cluster<'a>,
-    /// By lane.
+    /// The current project of each lane, by lane name.
     pub(super) projects: BTreeMap<String, Project<'a>>,
     pub(super) records: Records,
-    /// Only between two events of one host's network.
+    /// The guests for host network faults. Set only between two consecutive such events on one machine.
     pub(super) scene: Option<Scene<'a>>,
     workers: usize,
 }
 
-/// The steps that a lane has before the next event.
+/// A lane and the steps that it runs before the next event.
 struct Lane<'a> {
     name: String,
     project: Option<Project<'a>>,
@@ -43,12 +44,13 @@ impl<'a> Runner<'a> {
         })
     }
 
-    /// A lane's failure is recorded, and the lane goes on in a new project. Any other failure ends the run.
+    /// Runs a whole script. If a lane fails, the failure is recorded and the lane continues in a new project.
+    /// Any other failure ends the run.
     pub(super) fn run(&mut self, script: &[Line]) -> Result<()> {
         self.run_part(script, true)
     }
 
-    /// After the last part, the lanes' projects are emptied.
+    /// Runs one part of a script. If `is_last` is set, the lanes' projects are emptied afterwards.
     pub(super) fn run_part(&mut self, script: &[Line], is_last: bool) -> Result<()> {
         let mut steps = BTreeMap::<String, Vec<Step>>::new();
         for (index, line) in script
@@ -77,7 +79,8 @@ impl<'a> Runner<'a> {
         Ok(())
     }
 
-    /// Checks nothing after a lane's failure, which may have left things behind.
+    /// Checks for recovery and leaks. Skipped if a lane has failed, because it may have left resources
+    /// behind.
     pub(super) fn check_end(&mut self) -> Result<()> {
         if self.cluster.journal.has_failures() {
             return Ok(());

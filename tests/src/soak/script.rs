@@ -1,4 +1,5 @@
-//! The text form of a run. Every sequence of lines is a valid script, so any of them can be left out to shorten it.
+//! Parses and prints soak scripts. Every sequence of lines is a valid script, so any line can be removed to
+//! shorten a failing one.
 
 use std::fmt::{self, Display};
 use std::str::FromStr;
@@ -12,9 +13,9 @@ use super::model::{Power, Storage};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Line {
-    /// `power-cut 2`
+    /// A cluster event and its machine, such as `power-cut 2`.
     Event(Event, usize),
-    /// `a: backup & delete`
+    /// A lane's name and its step, such as `a: backup & delete`.
     Lane(String, Step),
 }
 
@@ -22,21 +23,21 @@ pub(super) enum Line {
 pub(super) enum Step {
     /// Ends the lane's project, if it has one, and starts another with a running VM and a volume.
     Create(Storage),
-    /// The guest changes each of its disks; the number is a seed.
+    /// Makes the guest write to each of its disks. The number is a random seed.
     Write(u32),
-    /// Goes on with the newest clone or restored VM.
+    /// Makes the newest clone or restored VM the VM under test.
     Switch,
     /// Deletes the copies of the VM and of its volumes.
     Prune,
-    /// Each item starts without waiting for the end of those before it.
+    /// Overlapping items: each starts without waiting for the earlier ones to finish.
     Group(Vec<Item>),
-    /// Stands for the steps that prepare, run and check a pair.
+    /// Expands to the steps that prepare, run and check a pair.
     Pair(Pair),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Item {
-    /// The number chooses among snapshots, backups, volumes and sizes.
+    /// An action, and a number that selects the snapshot, backup, volume or size to use.
     Request(Action, u32),
     SleepMs(u32),
     /// Cuts the power of the VM's machine and starts it again.
@@ -91,7 +92,7 @@ fn named<T: ValueEnum>(word: &str) -> Result<T> {
     T::from_str(word, false).map_err(|_| anyhow!("unknown word `{word}`"))
 }
 
-/// A word and its number, which defaults to 0.
+/// Splits `text` into a word and an optional number, which defaults to 0.
 fn numbered(text: &str) -> Result<(&str, u32)> {
     let (word, number) = text.trim().split_once(' ').unwrap_or((text.trim(), "0"));
     Ok((word, number.parse()?))

@@ -1,8 +1,10 @@
 //! Shortens a failing script by delta debugging.
 
-/// Leaves out ever smaller runs of lines for as long as the rest `fails`. `None` from it ends the search.
+/// Removes ever smaller ranges of lines for as long as the remaining lines still fail. The search stops early
+/// if `fails` returns `None`.
 pub(super) fn shorten<T: Clone>(mut lines: Vec<T>, mut fails: impl FnMut(&[T]) -> Option<bool>) -> Vec<T> {
-    // The last line is where it failed. Most failures need little else, so the first attempt has only that.
+    // The last line is the one that failed, so it is always kept. Most failures need little else, so the
+    // first attempt tries that line alone.
     let mut length = lines.len().saturating_sub(1);
     while length > 0 {
         let mut start = 0;

@@ -1,4 +1,4 @@
-//! The soak on a cluster that an earlier release has created.
+//! Runs the soak on a cluster that an earlier release created, and upgrades that cluster.
 
 use std::path::Path;
 use std::thread;
@@ -17,20 +17,21 @@ use crate::program;
 /// The pause between two rounds of writes during an upgrade.
 const WRITE_PAUSE: Duration = Duration::from_millis(500);
 
-/// A soak that a test runs in parts, with steps of its own between them.
+/// A soak that a test runs in parts, so that the test can run its own steps between them.
 #[expect(missing_debug_implementations, reason = "it holds a whole cluster")]
 pub struct Scenario<'a, 'b>(&'a mut Runner<'b>);
 
-/// Runs `body` on a cluster of one machine. Machines 1 to 3 have these programs, and machine 4 has this build.
+/// Runs `body` on a one-machine cluster. Machines 1 to 3 use the binaries in `programs`, and machine 4 uses
+/// this build.
 ///
 /// # Errors
-/// If `body` or a step of its scripts has failed.
+/// Fails if `body` or a step of its scripts fails.
 pub fn run_from(
     programs: &Path,
     body: impl FnOnce(&mut Scenario<'_, '_>) -> Result<()> + Send,
 ) -> Result<()> {
     super::interrupt::listen()?;
-    // A script lacks the test's own steps, so it is not shortened.
+    // The recorded script lacks the test's own steps, so shortening is disabled.
     let mut args = Args::try_parse_from(["soak", "replay", "-", "--shorten=0"])?;
     args.from = Some(programs.to_owned());
     let output = output_directory()?;
@@ -39,16 +40,16 @@ pub fn run_from(
 }
 
 impl<'b> Scenario<'_, 'b> {
-    /// All four machines.
+    /// Returns all four machines.
     #[must_use]
     pub fn machines(&self) -> &'b Machines {
         self.0.cluster.machines
     }
 
-    /// Runs a script. Its lanes keep their VMs for the next one.
+    /// Runs a script. The lanes keep their VMs for the next script.
     ///
     /// # Errors
-    /// If an event fails. The failures of lanes are reported at the end.
+    /// Fails if an event fails. Failures of lanes are reported at the end of the run.
     pub fn run(&mut self, script: &str) -> Result<()> {
         self.0.run_part(&script::parse(script)?, false)?;
         ensure!(!super::interrupt::is_requested(), "interrupted");
@@ -58,7 +59,7 @@ impl<'b> Scenario<'_, 'b> {
     /// Empties the lanes' projects and checks for leaks. The test must have purged its own VMs and volumes.
     ///
     /// # Errors
-    /// If something is left.
+    /// Fails if a resource has leaked.
     pub fn finish(&mut self) -> Result<()> {
         self.0.run(&[])?;
         self.0.check_end()
@@ -106,7 +107,8 @@ impl Runner<'_> {
 }
 
 impl Project<'_> {
-    /// Uses no API, because the servers restart.
+    /// Writes to the guest's disks and verifies them. Avoids the API, because the servers restart during the
+    /// upgrade.
     fn write_and_read(&mut self) -> Result<()> {
         let seed = self.next_serial();
         self.write(seed)?;

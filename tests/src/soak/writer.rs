@@ -1,4 +1,4 @@
-//! The soak's guest and its model of the disks, for scenarios on one machine.
+//! Makes the soak's guest and disk model available to single-machine scenarios.
 
 use std::collections::BTreeMap;
 use std::net::UdpSocket;
@@ -13,18 +13,18 @@ use super::guest::{self, Guest};
 use super::{LIMIT_S, Rng, poll};
 use crate::Platform;
 
-/// The most that the guest writes at once.
+/// Maximum number of blocks in one write request to the guest.
 const BUFFER_BLOCKS: usize = 32;
 
-/// What a guest's disks must hold, by serial number.
+/// The expected contents of a guest's disks, by serial number.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Contents(BTreeMap<String, Disk>);
 
-/// A guest of the image `writer` that changes its disks on request.
+/// A guest that runs the image `writer` and writes to its disks on request.
 pub struct Writer {
     guest: Guest,
     rng: Rng,
-    /// Every write that the guest has acknowledged.
+    /// The disk contents after every write that the guest has acknowledged.
     pub expected: Contents,
 }
 
@@ -35,7 +35,7 @@ impl std::fmt::Debug for Writer {
 }
 
 impl Writer {
-    /// Imports the image.
+    /// Builds the guest image and imports it as `writer`.
     pub fn import_image(platform: &Platform) -> Result<()> {
         let dir = platform.sandbox().path();
         std::fs::write(dir.join("writer.raw"), guest::image(dir)?)?;
@@ -46,7 +46,8 @@ impl Writer {
             .map(drop)
     }
 
-    /// Reads the root disk and these volumes of a running VM, and leaves a mark in its memory.
+    /// Connects to a running VM, reads its root disk and `volumes`, and sets a mark in its memory to detect
+    /// restarts.
     pub fn connect(platform: &Platform, vm: &str, volumes: &[&str]) -> Result<Self> {
         let mut guest = Guest::new(
             UdpSocket::bind("0.0.0.0:0")?,
@@ -70,7 +71,8 @@ impl Writer {
         for (serial, disk) in &mut self.expected.0 {
             for write in disk.random_writes(&mut self.rng) {
                 self.guest.write(serial, &write)?;
-                // QEMU ignores a trim while it copies the disk. What the guest reads next must stay.
+                // QEMU ignores a trim while it copies the disk. The model adopts whichever contents the guest
+                // reads next, and these must then persist.
                 if !matches!(write.fill, Fill::Trim) || disk.check(&self.guest.read(serial)?, "").is_err() {
                     disk.apply(&write);
                 }
@@ -79,7 +81,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Fills blocks of 16 KiB of each volume with a word.
+    /// Fills the given 16 KiB blocks of each volume with `word`.
     pub fn fill(&mut self, blocks: std::ops::Range<usize>, word: u32) -> Result<()> {
         for (serial, disk) in self.expected.0.iter_mut().skip(1) {
             for first in blocks.clone().step_by(BUFFER_BLOCKS) {
@@ -94,14 +96,15 @@ impl Writer {
         Ok(())
     }
 
-    /// Compares every byte that the guest reads.
+    /// Makes the guest read all its disks, and compares them with the expected contents.
     pub fn check(&mut self) -> Result<()> {
         self.expected.0.iter().try_for_each(|(serial, disk)| {
             disk.check(&self.guest.read(serial)?, &format!("the disk `{serial}`"))
         })
     }
 
-    /// Writes all the while. The guest must keep its memory and every byte.
+    /// Runs `work` while the guest keeps writing, then checks that the guest has not restarted and has lost
+    /// no data.
     pub fn during(&mut self, work: impl FnOnce() -> Result<()>) -> Result<()> {
         self.guest.mark()?;
         let is_done = AtomicBool::new(false);

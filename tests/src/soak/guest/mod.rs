@@ -13,9 +13,10 @@ use crate::Cmd;
 
 /// Every security group of the soak allows this port.
 pub(super) const CONTROL_PORT: u16 = 7000;
-/// Only the group `open` allows this one.
+/// Only the security group `open` allows this port.
 pub(super) const SERVICE_PORT: u16 = 7001;
 
+/// Command codes of the protocol in `guest.c`.
 const INFO: u32 = 0;
 const MARK: u32 = 1;
 const READ: u32 = 2;
@@ -24,7 +25,8 @@ const REPLY_BLOCKS: usize = 256;
 const DATAGRAM_BYTES: usize = 4 * (HEADER_WORDS + 1 + REPLY_BLOCKS);
 const RESEND: Duration = Duration::from_millis(400);
 
-/// A raw image of 1 MiB: the program, and then data in every block, so that a hole that wrongly shows the image is noticed.
+/// Builds a raw 1 MiB image. The program comes first, and every other block holds data, so that a test
+/// notices when a hole in a disk wrongly exposes the image.
 pub(super) fn image(scratch: &Path) -> Result<Vec<u8>> {
     fs::write(scratch.join("guest.c"), include_str!("guest.c"))?;
     fs::write(scratch.join("guest.ld"), include_str!("guest.ld"))?;
@@ -43,10 +45,10 @@ pub(super) fn image(scratch: &Path) -> Result<Vec<u8>> {
     Ok(image)
 }
 
-/// What a guest sees.
+/// The guest's view of its own state and devices.
 #[derive(Debug)]
 pub(super) struct Info {
-    /// The guest was marked since it booted.
+    /// Whether [`Guest::mark`] was called since the guest booted.
     pub(super) is_marked: bool,
     pub(super) is_rescue: bool,
     pub(super) volumes: usize,
@@ -54,13 +56,13 @@ pub(super) struct Info {
     pub(super) is_port_open: bool,
 }
 
-/// A client of one guest. Disks are named by their serial numbers; the root disk's is empty.
+/// A client of one guest. Disks are identified by serial number, which is empty for the root disk.
 pub(super) struct Guest {
     socket: UdpSocket,
     address: Ipv4Addr,
     sequence: u32,
     service_replied: bool,
-    /// Also late, and to any request.
+    /// Whether any reply has come from the service port, including late replies to earlier requests.
     pub(super) service_ever_replied: bool,
 }
 
@@ -76,11 +78,13 @@ impl Guest {
         })
     }
 
-    /// Asks once. The guest replies in order, so a closed port is recognised without a timeout.
+    /// Queries the guest once, without retries. The service port is probed first and the guest replies in
+    /// order, so a closed port is detected without a timeout.
     pub(super) fn info(&mut self) -> Result<Info> {
         self.sequence += 1;
         self.service_replied = false;
-        // The node's own firewall makes this call fail when it drops the packet.
+        // The send fails if the node's own firewall drops the packet, which also means that the port is
+        // closed.
         let _ = self.send(SERVICE_PORT, [INFO, 0, 0, 0], "");
         let reply = self.exchange([INFO, 0, 0, 0], "")??;
         Ok(Info {
@@ -92,7 +96,7 @@ impl Guest {
         })
     }
 
-    /// Leaves a mark in the guest's memory.
+    /// Sets a mark in the guest's memory, which a restart clears.
     pub(super) fn mark(&mut self) -> Result<()> {
         self.call([MARK, 0, 0, 1], "").map(drop)
     }
@@ -121,13 +125,13 @@ impl Guest {
         self.call([command, first, count, value], serial).map(drop)
     }
 
-    /// Requests are idempotent, and are sent again because a migration drops packets.
+    /// Sends a request until the guest replies, because a migration drops packets. Requests are idempotent.
     fn call(&mut self, request: [u32; 4], serial: &str) -> Result<Vec<u32>> {
         self.sequence += 1;
         poll(LIMIT_S, || self.exchange(request, serial))?
     }
 
-    /// The inner error is final.
+    /// Sends a request once and waits for its reply. The outer error can be retried; the inner error cannot.
     fn exchange(&mut self, request: [u32; 4], serial: &str) -> Result<Result<Vec<u32>>> {
         self.send(CONTROL_PORT, request, serial)?;
         let mut datagram = [0; DATAGRAM_BYTES];
